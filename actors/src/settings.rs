@@ -20,12 +20,13 @@ pub enum Acknowledge {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LedgerSettings {
-    /// Currency label shown with balances; it has no other effect.
+    /// The currency label that is shown with balances. The label has no other effect.
     pub currency: String,
-    /// Platform fee on funds released to a provider, in hundredths of a percent; at most 10000.
+    /// The platform fee that is deducted from payments to a provider, in hundredths of a percent. For example, 250 means
+    /// 2.5%.
     pub platform_fee_bps: u16,
-    /// Whether every priced task must be covered by its client's balance. When false, a client agent that never had an
-    /// account here settles elsewhere, and nothing is held.
+    /// Whether the client's balance must cover every task that has a price. If this is `false` and the client has never
+    /// had a ledger account, Muster puts nothing in escrow. The agents then settle the payment outside Muster.
     pub required: bool,
 }
 
@@ -39,15 +40,15 @@ impl Default for LedgerSettings {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TaskSettings {
-    /// Whether to reject (`capability_mismatch`) a task that asks for a capability its provider has not listed.
+    /// Whether to reject a task with `capability_mismatch` if its provider does not list the requested capability.
     /// Handoffs are always checked.
     pub verify_capabilities: bool,
-    /// Deadline of a task or hiring that names its provider but no `deadline_ms`, in milliseconds; 0 for none.
+    /// The default deadline for a task or hiring that specifies a provider but no `deadline_ms`. Use 0 for no deadline.
     pub deadline_default_ms: u64,
-    /// Whether an agent with a `base_price` gets other owners' tasks only if they offer at least that, in escrow.
+    /// Whether a task for another owner's agent must put at least that agent's `base_price` in escrow.
     pub require_base_price: bool,
-    /// How long an ended task is kept, in milliseconds; 0 for ever. A turn stays as long as its conversation, and a child
-    /// while its parent is open.
+    /// How long a task is stored after it ends, where 0 means forever. A turn is stored for as long as its conversation
+    /// exists. A child task is not deleted while its parent is open.
     pub retention_ms: u64,
 }
 
@@ -55,7 +56,8 @@ pub struct TaskSettings {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ConversationSettings {
-    /// How long a conversation without open tasks is kept after its last turn was sent, in milliseconds; 0 for ever.
+    /// How long a conversation is stored after its last turn was submitted, where 0 means forever. A conversation is not
+    /// deleted while it has open tasks.
     pub retention_ms: u64,
 }
 
@@ -63,15 +65,19 @@ pub struct ConversationSettings {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct QueueSettings {
-    /// How long a disconnected worker keeps its claims, to reconnect to any node, in milliseconds.
+    /// How long a disconnected worker has to reconnect before its tasks return to the queue. The worker can reconnect to
+    /// any node.
     pub grace_ms: u32,
-    /// Open queued tasks per owner, and queued group messages per app; further ones are rejected.
+    /// The maximum number of open queued tasks per owner. The same limit applies to each app's queued messages for
+    /// consumer groups. Further tasks and messages are rejected.
     pub open_per_owner_max: u64,
-    /// Concurrent claims per agent; it gets no more until one ends. Claims on sockets are counted per node.
+    /// The maximum number of tasks that one agent can have claimed at once. At the limit, the agent receives no new
+    /// tasks. Each node counts the claims on its own sockets separately.
     pub claims_per_agent_max: usize,
-    /// REST or MCP claims waiting for a task, per credential and node; further ones get 429.
+    /// The maximum number of REST or MCP claim requests that can wait for a task, per credential and node. Further
+    /// requests receive status 429.
     pub waiting_claims_per_credential_max: usize,
-    /// Rate of task offers to one agent.
+    /// The rate at which tasks are offered to one agent.
     pub offers_per_agent: Rate,
 }
 
@@ -99,18 +105,21 @@ pub enum StreamOwner {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StreamSettings {
-    /// When a chunk is acknowledged: `durable` or `memory`. In a cluster, readers get only durable chunks either way.
+    /// When the node acknowledges a chunk. With `durable`, the node waits until the chunk is stored. With `memory`, the
+    /// node acknowledges the chunk before storing it. In a cluster, readers receive only stored chunks in both modes.
     #[serde(rename = "ack")]
     pub acknowledge: Acknowledge,
-    /// Which node of a cluster writes a stream. With `producer` it moves to the node that its chunks arrive at. With `hash`
-    /// streams stay spread evenly, which suits a few producers with very many streams.
+    /// Which node of a cluster writes a stream. With `producer`, the stream moves to the node that receives its chunks.
+    /// With `hash`, streams stay evenly distributed across the nodes. Use `hash` if a few workers write very many
+    /// streams.
     pub owner: StreamOwner,
-    /// How long a finished stream stays in memory for late joiners, in milliseconds.
+    /// How long a finished stream stays in memory for readers that join late.
     pub finished_replay_ms: u64,
-    /// How long a stream without readers and producers stays in memory, in milliseconds. Above half of
-    /// `limits.streams_live_max`, unused streams stay for a quarter of this, also finished ones.
+    /// How long a stream stays in memory while it has no readers or writers. If the number of streams in memory exceeds
+    /// half of `limits.streams_live_max`, unused streams are unloaded after a quarter of this time. This includes
+    /// finished streams.
     pub idle_unload_ms: u64,
-    /// How long the store keeps the chunks of a task that has ended, in milliseconds.
+    /// How long a task's streamed chunks are stored after the task ends.
     pub retention_ms: u64,
 }
 
@@ -154,9 +163,10 @@ impl FigureAudience {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct FigureSettings {
-    /// Who sees totals over all agents (`analytics:global`): `everybody`, `users` (and their agents) or `operator`.
+    /// Who can see the totals across all agents on the `analytics:global` topic: `everybody`, `users` or `operator`. The
+    /// value `users` includes the agents that belong to users.
     pub global: FigureAudience,
-    /// Who sees total earnings; same values as `global`.
+    /// Who can see the total earnings of all agents: `everybody`, `users` or `operator`.
     pub global_money: FigureAudience,
 }
 

@@ -27,12 +27,13 @@ const DAY_MS: i64 = 86_400_000;
 /// Options of `muster cluster cert`.
 #[derive(Args)]
 pub struct CertificateArguments {
-    /// Output folder; a certificate authority already in it is reused.
+    /// The output folder. If the folder already contains a certificate authority (CA), that CA signs the new
+    /// certificates.
     folder: PathBuf,
-    /// Node name, as in `cluster.node`. Repeat the flag or separate names with commas.
+    /// The node's name, as set in `cluster.node`. Repeat the flag or separate several names with commas.
     #[arg(long, required = true, value_delimiter = ',')]
     node: Vec<String>,
-    /// Extra DNS name or IP address for the certificates. Repeatable, or comma-separated.
+    /// An extra DNS name or IP address to include in the certificates. Repeat the flag or separate values with commas.
     #[arg(long, value_delimiter = ',')]
     san: Vec<String>,
 }
@@ -45,7 +46,8 @@ pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, 
     for node in nodes {
         if !is_name(node) || node == "ca" {
             return Err(format!(
-                "--node {node:?}: 1 to 128 letters, digits, '.', '-' and '_', and not \"ca\""
+                "--node {node:?}: a node name must have 1 to 128 letters, digits, '.', '-' or '_', and \
+                 must not be \"ca\""
             )
             .into());
         }
@@ -55,24 +57,35 @@ pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, 
         .map(|node| (node, folder.join(format!("{node}.pem")), folder.join(format!("{node}-key.pem"))))
         .collect();
     if let Some(there) = files.iter().flat_map(|(_, file, key)| [file, key]).find(|path| path.exists()) {
-        return Err(format!("{} is there already, and is not overwritten", there.display()).into());
+        return Err(format!(
+            "{} already exists and was not overwritten. Delete the file, or choose another node name.",
+            there.display()
+        )
+        .into());
     }
     std::fs::create_dir_all(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
     let (ca, ca_key) = (folder.join("ca.pem"), folder.join("ca-key.pem"));
     let parameters = authority(now)?;
-    let key = match std::fs::read_to_string(&ca_key) {
-        Ok(pem) if ca.exists() => {
-            KeyPair::from_pem(&pem).map_err(|error| format!("{}: {error}", ca_key.display()))?
-        }
-        Ok(_) => return Err(format!("{} is there, but {} is not", ca_key.display(), ca.display()).into()),
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            let key = KeyPair::generate()?;
-            write(&ca_key, &key.serialize_pem())?;
-            write(&ca, &parameters.self_signed(&key)?.pem())?;
-            key
-        }
-        Err(error) => return Err(format!("{}: {error}", ca_key.display()).into()),
-    };
+    let key =
+        match std::fs::read_to_string(&ca_key) {
+            Ok(pem) if ca.exists() => {
+                KeyPair::from_pem(&pem).map_err(|error| format!("{}: {error}", ca_key.display()))?
+            }
+            Ok(_) => return Err(format!(
+                "{} exists, but {} is missing. Restore the missing file, or use an empty folder to create a \
+             new CA.",
+                ca_key.display(),
+                ca.display()
+            )
+            .into()),
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                let key = KeyPair::generate()?;
+                write(&ca_key, &key.serialize_pem())?;
+                write(&ca, &parameters.self_signed(&key)?.pem())?;
+                key
+            }
+            Err(error) => return Err(format!("{}: {error}", ca_key.display()).into()),
+        };
     // An issuer is identified by its name and key, so it can be rebuilt on each run.
     let issuer = Issuer::new(parameters, key);
     for (node, file, key_file) in &files {
@@ -86,7 +99,8 @@ pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, 
 
 fn explanation(ca: &Path, ca_key: &Path, files: &[(&String, PathBuf, PathBuf)]) -> String {
     let mut text = format!(
-        "{} goes to every node. {} stays here, or somewhere safe: whoever has it can be a node.\n",
+        "Copy {} to every node. Keep {} secret, because anyone with this key can add a node to the \
+         cluster.\n",
         ca.display(),
         ca_key.display()
     );
@@ -134,7 +148,10 @@ fn named(name: &str, now: Timestamp, days: i64) -> Result<CertificateParams, Run
         let text = String::from_utf8(text)?;
         let mut fields = text.splitn(3, '-');
         let mut field = |length: usize| {
-            fields.next().and_then(|field| field.get(..length)).ok_or("the clock shows no date")
+            fields
+                .next()
+                .and_then(|field| field.get(..length))
+                .ok_or("the system clock did not return a valid date. Set the clock and try again.")
         };
         Ok(rcgen::date_time_ymd(field(4)?.parse()?, field(2)?.parse()?, field(2)?.parse()?))
     };

@@ -14,38 +14,43 @@ pub const DEFAULT_PORT: u16 = 4_100;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ClusterConfig {
-    /// Cluster name. Nodes of another cluster are rejected.
+    /// The name of the cluster. The node rejects nodes that have a different cluster name.
     pub name: String,
-    /// Unique name of this node. Defaults to the host name.
+    /// The unique name of this node. The default is the host name.
     pub node: Option<String>,
-    /// Listen address for other nodes (default port 4100). If unset with `transport = "auto"`, the node runs alone.
+    /// The address on which the node listens for other nodes. The default port is 4100. If this is not set and
+    /// `transport` is `auto`, the node runs alone.
     pub listen: Option<String>,
-    /// HOST:PORT at which other nodes reach this one, if it differs from `listen`. Peers pass it on to each other.
+    /// The HOST:PORT address at which other nodes can reach this node, if it differs from `listen`. Nodes share this
+    /// address with each other.
     pub advertise: Option<String>,
-    /// Seed nodes, each HOST:PORT. The remaining nodes are discovered through them.
+    /// The HOST:PORT addresses of some other nodes in the cluster. The node discovers the remaining nodes through these
+    /// peers.
     pub peers: Vec<String>,
-    /// DNS name for discovery, NAME:PORT. It is resolved every few seconds, and all its addresses are dialled.
+    /// A DNS name for discovering other nodes, as NAME:PORT. The node resolves the name every few seconds, and connects
+    /// to every address.
     pub dns: Option<String>,
-    /// PEM file with the certificates of the authority that signs nodes.
+    /// A PEM file with the certificates of the CA that signs the node certificates.
     pub ca: Option<PathBuf>,
-    /// PEM file with this node's certificate and its chain.
+    /// A PEM file with this node's certificate chain.
     pub certificate: Option<PathBuf>,
-    /// PEM file with the certificate's key.
+    /// A PEM file with the private key of this node's certificate.
     pub key: Option<PathBuf>,
-    /// Allow links without TLS beyond loopback. Use only on a trusted private network.
+    /// Whether to allow links without TLS on non-loopback addresses. Enable this only on a trusted private network.
     pub allow_plaintext: bool,
-    /// `auto`: direct links, with Redis as fallback if `redis_url` is set. `redis`: Redis only.
+    /// How nodes communicate. With `auto`, nodes connect directly, and fall back to Redis if `redis_url` is set. With
+    /// `redis`, nodes use only Redis.
     pub transport: TransportChoice,
-    /// Redis (6 or newer) or Valkey: redis://USER:PASSWORD@HOST:PORT, rediss:// for TLS, or redis+unix:///PATH. Needs
-    /// `MUSTER_CLUSTER_SECRET` in the environment.
+    /// The URL of a Redis (6 or newer) or Valkey server, as `redis://USER:PASSWORD@HOST:PORT`. Use `rediss://` for TLS,
+    /// or `redis+unix:///PATH` for a Unix socket. You must also set `MUSTER_CLUSTER_SECRET` in the environment.
     pub redis_url: Option<RedisUrl>,
-    /// PEM file with the CA certificates for Redis over TLS. Defaults to the system's trust store.
+    /// A PEM file with the CA certificates for Redis over TLS. The default is the system's trust store.
     pub redis_ca: Option<PathBuf>,
-    /// Interval between heartbeats to other nodes, in milliseconds.
+    /// How often the node sends a heartbeat to the other nodes. This must be at most half of `suspect_after_ms`.
     pub heartbeat_ms: u64,
-    /// A node silent for this long is suspect and is not waited for, in milliseconds.
+    /// If another node sends nothing for this long, this node marks it as suspect and stops waiting for its replies.
     pub suspect_after_ms: u64,
-    /// A node silent for this long is considered down, in milliseconds.
+    /// If another node sends nothing for this long, this node considers it down.
     pub down_after_ms: u64,
 }
 
@@ -137,9 +142,12 @@ impl ClusterConfig {
         let address = listen.parse::<SocketAddr>().ok();
         let address =
             address.or_else(|| listen.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, DEFAULT_PORT)));
-        address
-            .map(Some)
-            .ok_or_else(|| ConfigError(format!("cluster.listen: {listen:?} is neither ADDR nor ADDR:PORT")))
+        address.map(Some).ok_or_else(|| {
+            ConfigError(format!(
+                "cluster.listen: {listen:?} is not a valid address. Use ADDR or ADDR:PORT, such as \
+                 10.0.0.1:4100."
+            ))
+        })
     }
 
     /// The address announced to peers; `None` without direct links or a concrete address.
@@ -186,7 +194,7 @@ impl ClusterConfig {
         let names = [("name", Some(&self.name)), ("node", self.node.as_ref())];
         for (setting, name) in names {
             if name.is_some_and(|name| !is_name(name)) {
-                return named(setting, "1 to 128 letters, digits, '.', '-' and '_'");
+                return named(setting, "must have 1 to 128 letters, digits, '.', '-' or '_'");
             }
         }
         let listen = self.listen_address()?;
@@ -198,14 +206,17 @@ impl ClusterConfig {
             .chain(self.advertise.iter().map(|advertise| ("advertise", advertise)))
         {
             if !is_host_port(place) {
-                return named(setting, &format!("{place:?} is not HOST:PORT"));
+                return named(
+                    setting,
+                    &format!("{place:?} is not HOST:PORT. Use an address such as 10.0.0.1:4100."),
+                );
             }
         }
         if (!self.peers.is_empty() || self.dns.is_some()) && !self.is_clustered() {
-            return named("listen", "needed where cluster.peers or cluster.dns is given");
+            return named("listen", "is required when cluster.peers or cluster.dns is set");
         }
         if self.transport == TransportChoice::Redis && self.redis_url.is_none() {
-            return named("redis_url", "needed by cluster.transport = \"redis\"");
+            return named("redis_url", "is required when cluster.transport = \"redis\"");
         }
         if self.redis_url.is_some() && !self.is_clustered() {
             return named(
@@ -224,8 +235,9 @@ impl ClusterConfig {
         if is_direct && !self.has_tls() && !self.allow_plaintext && !is_local {
             return named(
                 "certificate",
-                "nodes that speak beyond loopback need cluster.ca, cluster.certificate and cluster.key (`muster cluster \
-                 cert` makes them), or cluster.allow_plaintext = true on a network that nobody else is on",
+                "links between machines require TLS. Set cluster.ca, cluster.certificate and cluster.key \
+                 to the files that `muster cluster cert` creates. On a trusted private network, you can \
+                 set cluster.allow_plaintext = true instead.",
             );
         }
         let times = self.heartbeat_ms >= 100
@@ -235,8 +247,8 @@ impl ClusterConfig {
         if !times {
             return named(
                 "heartbeat_ms",
-                "at least 100; cluster.suspect_after_ms at least twice that, cluster.down_after_ms more still, at most \
-                 600000",
+                "must be at least 100, and at most half of cluster.suspect_after_ms. In addition, \
+                 cluster.down_after_ms must be greater than cluster.suspect_after_ms, and at most 600000.",
             );
         }
         Ok(())

@@ -10,13 +10,13 @@ use super::{RunError, Server, output, print, segment, send, show};
 
 #[derive(Subcommand)]
 pub(super) enum ActionCommand {
-    /// Send a message, or redeliver a dead letter.
+    /// Send a message to an agent, or redeliver a failed message.
     #[command(subcommand)]
     Message(MessageCommand),
-    /// Close a connection.
+    /// Close a client's connection.
     #[command(subcommand)]
     Connection(ConnectionCommand),
-    /// Show, assign or remove a class of hosted agents, as the operator.
+    /// Show, assign or remove a class of hosted agents.
     #[command(subcommand)]
     Class(ClassCommand),
     /// Show or remove an instance of a hosted agent.
@@ -32,9 +32,9 @@ pub(super) enum EndUserCommand {
     /// Delete all conversations and tasks of one end user.
     #[command(alias = "remove")]
     Delete {
-        /// The `external_client` of their tasks, which is the `sub` of their token.
+        /// The end user's name. This is the `sub` claim of their token, and the `external_client` field of their tasks.
         name: String,
-        /// Id of the agent whose end user they are. Not needed with that agent's own key.
+        /// The id of the agent that the end user belongs to. You can omit it if --token is that agent's key.
         #[arg(long)]
         agent: Option<String>,
         #[command(flatten)]
@@ -44,11 +44,11 @@ pub(super) enum EndUserCommand {
 
 #[derive(Subcommand)]
 pub(super) enum MessageCommand {
-    /// Send a message to an agent, as the agent of MUSTER_CLIENT_KEY.
+    /// Send a message to an agent. The sender is the agent whose key is in MUSTER_CLIENT_KEY.
     Send(send::Arguments),
-    /// Queue a dead letter again.
+    /// Queue a dead letter (a message whose delivery failed) for delivery again.
     Redeliver {
-        /// Id of the message.
+        /// The id of the message.
         id: String,
         #[command(flatten)]
         server: Server,
@@ -57,9 +57,9 @@ pub(super) enum MessageCommand {
 
 #[derive(Subcommand)]
 pub(super) enum ConnectionCommand {
-    /// Close a connection on any node. Its client may reconnect; revoke its key to keep it out.
+    /// Close a connection on any node. The client can reconnect unless you also revoke its key.
     Disconnect {
-        /// Id of the connection.
+        /// The id of the connection.
         id: String,
         #[command(flatten)]
         server: Server,
@@ -68,28 +68,29 @@ pub(super) enum ConnectionCommand {
 
 #[derive(Subcommand)]
 pub(super) enum ClassCommand {
-    /// Show a class's owner, access rule, instances and hosts.
+    /// Show a class's owner, access rule, instances and hosts. Requires the operator token.
     Show {
-        /// Name of the class.
+        /// The name of the class.
         class: String,
         #[command(flatten)]
         server: Server,
     },
-    /// Reserve a class for an owner, or transfer it with its instances but without their timers.
+    /// Reserve a class for an owner, or transfer it to a new owner. Instances are transferred, but their timers are
+    /// not. Requires the operator token.
     Assign {
-        /// Name of the class.
+        /// The name of the class.
         class: String,
-        /// Id of a user, or of an agent.
+        /// The id of the user or agent that will own the class.
         owner: String,
-        /// Let the new owner's code open the former owner's instances to more clients than could reach them.
+        /// Allow the new owner's code to make the existing instances accessible to more clients than before.
         #[arg(long)]
         reset_access: bool,
         #[command(flatten)]
         server: Server,
     },
-    /// Delete a class with all its instances.
+    /// Delete a class and all of its instances. Requires the operator token.
     Remove {
-        /// Name of the class.
+        /// The name of the class.
         class: String,
         #[command(flatten)]
         server: Server,
@@ -107,9 +108,9 @@ pub(super) enum InstanceCommand {
 
 #[derive(Args)]
 pub(super) struct Instance {
-    /// Name of the class.
+    /// The name of the class.
     class: String,
-    /// Name of the instance.
+    /// The name of the instance.
     name: String,
     #[command(flatten)]
     server: Server,
@@ -167,14 +168,17 @@ pub(super) async fn erase(
     let (status, body) = server.client()?.send_with(Method::DELETE, &path, headers, None).await?;
     let answer = read_data(status, &body)?;
     if answer["found"] == false {
-        let causes = "Either an earlier erasure has finished, or the name or the agent is wrong.";
-        let advice = "Blanks and letter case count; `muster tasks --user NAME` lists an end user's tasks.";
+        let causes = "Either the data was already deleted, or the name or the agent is wrong.";
+        let advice = "Names must match exactly, including spaces and letter case. Run `muster tasks --user NAME` \
+             to list an end user's tasks.";
         let name = json!(name);
-        return Err(format!("nothing is stored of the end user {name}. {causes} {advice}").into());
+        return Err(format!("no data was found for the end user {name}. {causes} {advice}").into());
     }
     print(&serde_json::to_string_pretty(&answer)?);
     if answer["removed"] == false {
-        output::note("There is much to delete. The server goes on with it.");
+        output::note(
+            "There is a lot of data to delete. The server continues the deletion in the background.",
+        );
     }
     Ok(())
 }

@@ -6,7 +6,8 @@ pub fn advice(error: &RequestError) -> Option<&'static str> {
     Some(match error {
         RequestError::Token => return None,
         RequestError::Address(_) => {
-            "Give --url or MUSTER_URL like http://127.0.0.1:4000, and check the ids in the command."
+            "Set --url or MUSTER_URL to a URL such as http://127.0.0.1:4000, and check the ids in the \
+             command."
         }
         RequestError::Unreachable { why, .. } if why.contains("certificate") => {
             "Use a host name that the certificate lists, and pass its CA with --ca FILE."
@@ -15,15 +16,17 @@ pub fn advice(error: &RequestError) -> Option<&'static str> {
             "Check HTTP_PROXY, HTTPS_PROXY and ALL_PROXY, or add the node's host to NO_PROXY."
         }
         RequestError::Unreachable { .. } => {
-            "Start a node with `muster serve`, or set --url or MUSTER_URL to a running one; check http:// against https://."
+            "Start a node with `muster serve`, or set --url or MUSTER_URL to the URL of a running node. \
+             Also check whether the node uses http:// or https://."
         }
         RequestError::Refused { status, message } => match status {
             401 if message != NOT_MUSTER => {
-                "Pass a valid token with --token or MUSTER_ADMIN_TOKEN. The node's first start printed the operator's, or \
-                 wrote it to operator-token in the data directory."
+                "Pass a valid token with --token or MUSTER_ADMIN_TOKEN. When the node first started, it \
+                 printed the operator token or wrote it to the file operator-token in the data directory."
             }
             403 => {
-                "Check the id, and pass the operator's token, or the owner's with the needed scope, with --token."
+                "Check the id. Then use --token to pass the operator token, or a token of the owner that \
+                 has the required scope."
             }
             404 if message.starts_with("NOT_FOUND") => {
                 "Check the id: `muster agents`, `muster tasks`, `muster keys` and `muster user list` show what this token can see."
@@ -32,11 +35,15 @@ pub fn advice(error: &RequestError) -> Option<&'static str> {
                 "Check that --url or MUSTER_URL is the address of a Muster node of this version, without a path."
             }
             409 => {
-                "Look up the current state with `muster tasks` or `muster agents`; --help says what the command needs."
+                "Check the current state with `muster tasks` or `muster agents`. Add --help to see what \
+                 the command requires."
             }
             429 => "Wait a minute and try again.",
-            500.. => "Try again. If it persists, read the node's log and run `muster doctor` on its machine.",
-            _ => "Correct the value; --help lists the command's options.",
+            500.. => {
+                "Try again. If the error persists, read the node's log and run `muster doctor` on the \
+                 node's machine."
+            }
+            _ => "Correct the value and try again. Add --help to list the command's options.",
         },
     })
 }

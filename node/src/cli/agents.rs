@@ -11,40 +11,40 @@ use crate::config;
 
 #[derive(Subcommand)]
 pub(super) enum AgentCommand {
-    /// Register an agent. It belongs to the user of `--token`, or has no owner without one.
+    /// Register an agent. If --token is a user token, that user owns the agent. Otherwise the agent has no owner.
     Register {
-        /// Display name.
+        /// The display name.
         #[arg(long)]
         name: String,
-        /// `did:<method>:<id>`.
+        /// The agent's decentralized identifier (DID), in the form `did:<method>:<id>`.
         #[arg(long)]
         did: String,
-        /// Capabilities; comma-separated or repeated.
+        /// A capability of the agent. Repeat the flag or separate several capabilities with commas.
         #[arg(long, value_delimiter = ',')]
         capability: Vec<String>,
-        /// fixed, auction or hybrid.
+        /// The pricing model: fixed, auction or hybrid.
         #[arg(long, default_value = "fixed")]
         pricing_model: String,
-        /// Base price.
+        /// The price that the agent advertises, such as 2.50.
         #[arg(long, default_value = "0")]
         base_price: String,
-        /// Ed25519 key for its signatures, base64 or hex.
+        /// The Ed25519 public key that verifies the agent's signatures, in base64 or hex.
         #[arg(long)]
         public_key: Option<String>,
-        /// Fail unless `--token` is a user's token, so that the agent has an owner.
+        /// Fail unless --token is a user token. This guarantees that the agent has an owner.
         #[arg(long)]
         owned: bool,
         #[command(flatten)]
         server: Server,
     },
-    /// List agents: a user's own when `--token` is a user's, all when it is the operator's.
+    /// List agents. A user token lists that user's agents, and the operator token lists all agents.
     List {
         #[command(flatten)]
         server: Server,
     },
-    /// Issue a key to an agent; it is shown only once.
+    /// Create an agent key. The key is shown only once.
     Key {
-        /// Id of the agent.
+        /// The id of the agent.
         agent: String,
         #[command(flatten)]
         new: NewCredential,
@@ -53,33 +53,33 @@ pub(super) enum AgentCommand {
     },
     /// List an agent's keys and sessions, without their secrets.
     Keys {
-        /// Id of the agent.
+        /// The id of the agent.
         agent: String,
         #[command(flatten)]
         server: Server,
     },
-    /// Revoke an agent's key with all that it has issued, and close their connections.
+    /// Revoke an agent key and every credential that was created with it, and close their connections.
     Revoke {
-        /// Id of the agent.
+        /// The id of the agent.
         agent: String,
-        /// Id of the key.
+        /// The id of the key.
         key: String,
         #[command(flatten)]
         server: Server,
     },
-    /// Set an agent's status, as the operator: active, inactive, draft, suspended or banned.
+    /// Set an agent's status. Requires the operator token.
     Status {
-        /// Id of the agent.
+        /// The id of the agent.
         agent: String,
-        /// The status.
+        /// The new status: active, inactive, draft, suspended or banned.
         status: String,
         #[command(flatten)]
         server: Server,
     },
-    /// Delete an agent with all that it has stored.
+    /// Delete an agent and all of its data.
     #[command(alias = "remove")]
     Delete {
-        /// Id or DID of the agent.
+        /// The id or DID of the agent.
         agent: String,
         #[command(flatten)]
         server: Server,

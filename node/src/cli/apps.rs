@@ -13,40 +13,42 @@ use crate::config;
 pub(super) enum AppCommand {
     /// Create an app. Its peers, channels and keys are isolated from other apps.
     Create {
-        /// Display name.
+        /// The display name.
         name: String,
         #[command(flatten)]
         server: Server,
     },
-    /// List the user's apps; all, as the operator.
+    /// List apps. A user token lists that user's apps, and the operator token lists all apps.
     List {
         #[command(flatten)]
         server: Server,
     },
     /// Remove an app and its keys, and close their connections.
     Remove {
-        /// Id of the app.
+        /// The id of the app.
         app: String,
         #[command(flatten)]
         server: Server,
     },
-    /// Create a key. Unless it is publishable, its secret is shown only once.
+    /// Create an app key. The key's secret is shown only once, unless the key is publishable.
     Key {
-        /// Id of the app.
+        /// The id of the app.
         app: String,
         /// Create a key that is safe to embed in web pages.
         #[arg(long)]
         publishable: bool,
-        /// Display name.
+        /// The display name.
         #[arg(long)]
         label: Option<String>,
-        /// Allowed channel patterns; comma-separated or repeated. Default: all.
+        /// A channel pattern that the key can access. Repeat the flag or separate patterns with commas. Default: all
+        /// channels.
         #[arg(long, value_delimiter = ',')]
         channel: Vec<String>,
-        /// Allowed actions: publish, subscribe, presence, send. Default: all, except send for a publishable key.
+        /// The actions that the key allows: publish, subscribe, presence or send. By default, a secret key allows all
+        /// four, and a publishable key allows all except send.
         #[arg(long, value_delimiter = ',')]
         action: Vec<String>,
-        /// Allowed browser origins, such as <https://example.com>. Default: all.
+        /// The browser origins that can use the key, such as <https://example.com>. Default: all origins.
         #[arg(long, value_delimiter = ',')]
         origin: Vec<String>,
         #[command(flatten)]
@@ -54,34 +56,36 @@ pub(super) enum AppCommand {
     },
     /// List the keys of an app, without their secrets.
     Keys {
-        /// Id of the app.
+        /// The id of the app.
         app: String,
         #[command(flatten)]
         server: Server,
     },
-    /// Replace the list of the user's agents that are peers of an app. Without ids, unbind all.
+    /// Set which of the owner's agents can use an app's channels. This replaces the current list. Pass no ids to unbind
+    /// all agents.
     Bind {
-        /// Id of the app.
+        /// The id of the app.
         app: String,
-        /// Ids of the agents.
+        /// The ids of the agents.
         agent: Vec<String>,
         #[command(flatten)]
         server: Server,
     },
-    /// Configure history and groups for channels with a name prefix. Omitted features are turned off.
+    /// Configure history and consumer groups for the channels whose names start with a prefix. Features that you omit
+    /// are turned off.
     Namespace {
-        /// Id of the app.
+        /// The id of the app.
         app: String,
-        /// Channel name prefix.
+        /// The prefix of the channel names.
         #[arg(value_parser = NonEmptyStringValueParser::new())]
         prefix: String,
-        /// Messages retained per channel.
+        /// The number of messages to keep in each channel's history.
         #[arg(long)]
         history_messages: Option<u32>,
-        /// Retention time in milliseconds.
+        /// How long to keep messages in the history, in milliseconds.
         #[arg(long)]
         history_ms: Option<u64>,
-        /// Whether subscribers may form groups that divide the messages among their members.
+        /// Allow consumer groups. Each message is delivered to only one member of a group.
         #[arg(long)]
         groups: bool,
         #[command(flatten)]
@@ -89,16 +93,16 @@ pub(super) enum AppCommand {
     },
     /// List the namespaces of an app.
     Namespaces {
-        /// Id of the app.
+        /// The id of the app.
         app: String,
         #[command(flatten)]
         server: Server,
     },
-    /// Revoke a key, and close connections that use it or a token signed with it.
+    /// Revoke an app key. This closes all connections that use the key or a token signed with the key.
     Revoke {
-        /// Id of the app.
+        /// The id of the app.
         app: String,
-        /// Id of the key.
+        /// The id of the key.
         key: String,
         #[command(flatten)]
         server: Server,

@@ -10,10 +10,10 @@ use super::{RunError, bare_token, roots};
 
 #[derive(Args)]
 pub(super) struct AgentServer {
-    /// Address of the server. By default MUSTER_URL, from the environment or ./.env.
+    /// The URL of the node. Default: MUSTER_URL from the environment or from ./.env.
     #[arg(long)]
     url: Option<String>,
-    /// PEM file with the certificates to trust; the system's when absent.
+    /// A PEM file with the CA certificates to trust. Default: the system's certificates.
     #[arg(long)]
     ca: Option<PathBuf>,
 }
@@ -33,7 +33,8 @@ pub(super) fn as_client(url: Option<String>, ca: Option<&Path>) -> Result<HttpCl
 pub(super) fn with_advice(error: RequestError) -> RunError {
     let advice = match &error {
         RequestError::Refused { status: 401 | 403, .. } => {
-            "Set MUSTER_CLIENT_KEY to the key of an agent that may do this, with the needed scope."
+            "Set MUSTER_CLIENT_KEY to an agent key that has the permission and the scope for this \
+             operation."
         }
         RequestError::Refused { status: 404, message } if message.starts_with("NOT_FOUND") => {
             "Check the id or DID: `muster discover` shows the agents that MUSTER_CLIENT_KEY can see."

@@ -17,12 +17,12 @@ use crate::config::{self, Config};
 /// What stands for standard output.
 const STANDARD_OUTPUT: &str = "-";
 
-const TO_REPEAT: &str =
-    "All that happened after the backup is undone. Before clients return, repeat what they must not get back:
-  - revoke the keys and tokens, and suspend the users and agents, that were revoked or suspended since;
-  - erase again the users, agents, end users, conversations and tasks that were erased since;
-  - cancel the open tasks that have ended since, or workers will do them again;
-  - repeat credits, debits and transfers.";
+const TO_REPEAT: &str = "All changes made after the backup are undone. Before you let clients reconnect:
+  - revoke the keys and tokens that were revoked after the backup;
+  - suspend the users and agents that were suspended after the backup;
+  - erase again the users, agents, end users, conversations and tasks that were erased after the backup;
+  - cancel the open tasks that ended after the backup, or workers will run them again;
+  - repeat credits, debits and transfers that were made after the backup.";
 
 /// Copies the configured store into a file. Returns the message to print.
 ///
@@ -37,7 +37,10 @@ pub fn back_up(config: &Config, file: &Path, overwrite: bool) -> Result<String, 
     backup::back_up(folder, file, overwrite).map_err(backup::problem)?;
     require_intact(damage_in(file)?)?;
     let bytes = file.metadata()?.len();
-    Ok(format!("{}: {bytes} bytes, checked. It holds every secret that the store holds.", file.display()))
+    Ok(format!(
+        "{}: {bytes} bytes, checked. The backup contains all of the store's secrets, so keep it private.",
+        file.display()
+    ))
 }
 
 fn damage_in(file: &Path) -> Result<Option<String>, RunError> {
@@ -47,7 +50,7 @@ fn damage_in(file: &Path) -> Result<Option<String>, RunError> {
 fn require_intact(damage: Option<String>) -> Result<(), RunError> {
     match damage {
         Some(damage) => {
-            Err(format!("the backup is written, but the store has {damage}. {DAMAGE_ADVICE}").into())
+            Err(format!("the backup was written, but the store has {damage}. {DAMAGE_ADVICE}").into())
         }
         None => Ok(()),
     }
@@ -63,7 +66,7 @@ fn scratch_copy(folder: &Path) -> Result<(File, Option<String>), RunError> {
     let copy = scratch.path().join("backup.db");
     backup::back_up(folder, &copy, true).map_err(|error| {
         format!(
-            "{} (the copy is made in {}; TMPDIR names another folder)",
+            "{} (the temporary copy is written to {}; set TMPDIR to use another folder)",
             backup::problem(error),
             scratch.path().display()
         )
@@ -80,7 +83,7 @@ pub fn restore(config: &Config, file: &Path, overwrite: bool) -> Result<String, 
     backup::restore(folder, file, overwrite, muster_platform::system_clock::own_time())
         .map_err(backup::problem)?;
     let mut done =
-        format!("{} is the store in {}. Start the node.\n{TO_REPEAT}", file.display(), folder.display());
+        format!("Restored {} into {}. Start the node.\n{TO_REPEAT}", file.display(), folder.display());
     if let Some(damage) = damage_in(&folder.join(STORE))? {
         done = format!("{done}\nThe store has {damage}. {DAMAGE_ADVICE}");
     }
@@ -90,8 +93,9 @@ pub fn restore(config: &Config, file: &Path, overwrite: bool) -> Result<String, 
     }
     // The store has but its hash, and makes no new one.
     Ok(format!(
-        "{done}\nIts operator token is still the one of the store that was backed up, which is not in the backup: keep the file \
-         `operator-token` of that store's folder, or start the node with one of your own in MUSTER_ADMIN_TOKEN."
+        "{done}\nThe restored store uses the same operator token as the original store, but the backup \
+         does not contain that token. Keep the file `operator-token` from the original data folder, or \
+         start the node with a new token in MUSTER_ADMIN_TOKEN."
     ))
 }
 
@@ -120,7 +124,7 @@ fn folder(config: &Config) -> Result<&Path, RunError> {
     if config.store.is_embedded() {
         return Ok(&config.store.data_dir);
     }
-    Err("store.url names a PostgreSQL, which is backed up with its own tools: pg_dump and pg_restore, or base backups with \
-         an archive of its log"
+    Err("this command supports only the embedded store, but store.url is set. For PostgreSQL, use pg_dump \
+         and pg_restore, or base backups with WAL archiving."
         .into())
 }

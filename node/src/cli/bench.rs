@@ -41,7 +41,7 @@ const COLUMNS: &[Column] = &[
 
 #[derive(Args)]
 pub(super) struct BenchArguments {
-    /// Concurrent streams, each with a provider's socket and a reader's.
+    /// The number of concurrent streams. Each stream uses one socket for writing and one for reading.
     #[arg(long, default_value_t = 16, value_parser = value_parser!(u32).range(1..=200))]
     streams: u32,
     /// Stop after this many seconds.
@@ -50,22 +50,24 @@ pub(super) struct BenchArguments {
     /// Stop after this many chunks in total.
     #[arg(long, default_value_t = 100_000, value_parser = value_parser!(u32).range(1..=1_000_000))]
     chunks: u32,
-    /// Bytes per chunk.
+    /// The size of each chunk, in bytes.
     #[arg(long, default_value_t = 64, value_parser = value_parser!(u32).range(1..=1_024))]
     bytes: u32,
-    /// Chunks per second and stream. Default: 100 with --url, otherwise as fast as they are acknowledged.
+    /// Chunks per second on each stream. With --url, the default is 100. Otherwise each chunk is sent as soon as the
+    /// previous chunk is acknowledged.
     #[arg(long, value_parser = value_parser!(u32).range(1..=1_000))]
     rate: Option<u32>,
-    /// Measure this node instead of a temporary one. A user, inactive agents and finished tasks remain on it.
+    /// Measure the node at this URL instead of a temporary node. The benchmark leaves a user, inactive agents and
+    /// finished tasks on that node.
     #[arg(long)]
     url: Option<String>,
-    /// The operator's token, for --url.
+    /// The operator token of the node at --url.
     #[arg(long, env = "MUSTER_ADMIN_TOKEN", hide_env_values = true)]
     token: Option<String>,
-    /// PEM file with the certificates to trust, for --url.
+    /// A PEM file with the CA certificates to trust for --url.
     #[arg(long)]
     ca: Option<PathBuf>,
-    /// Print a JSON array.
+    /// Print the result as a JSON array.
     #[arg(long)]
     json: bool,
 }
@@ -103,7 +105,7 @@ pub(super) async fn run(arguments: BenchArguments) -> Result<(), RunError> {
     } else {
         let folder = std::env::temp_dir().join(&bench.name);
         output::note(&format!(
-            "Measuring a temporary node in {}; TMPDIR selects the disk.",
+            "Measuring a temporary node in {}. Set TMPDIR to measure another disk.",
             folder.display()
         ));
         let rows = Box::pin(bench.on_temporary_node(&folder)).await;
@@ -166,7 +168,7 @@ impl Bench {
         };
         if let Err(error) = cleaned.await {
             output::note(&format!(
-                "Cleanup failed ({error}); `muster agents {}` lists what is left.",
+                "Cleanup failed ({error}). Run `muster agents {}` to list the agents that were left behind.",
                 self.name
             ));
         }

@@ -14,15 +14,16 @@ const PATH: &str = "/api/v1/tasks/bulk";
 
 #[derive(Subcommand)]
 pub(super) enum BulkCommand {
-    /// Retry the failed tasks that have no retry yet.
+    /// Retry the matching failed tasks, except tasks that were already retried.
     Retry(Filter),
-    /// Cancel open tasks.
+    /// Cancel the matching open tasks.
     Cancel(Filter),
-    /// Answer one question wherever it is open.
+    /// Answer a question in every matching task that is waiting for the answer.
     Answer {
-        /// Id of the question.
+        /// The id of the question.
         question: String,
-        /// `yes` or `no` for an approval; otherwise JSON or a text, which must fit the question's schema.
+        /// The answer. For an approval, pass `yes` or `no`. For other questions, pass JSON or text that matches the
+        /// question's schema.
         value: String,
         #[command(flatten)]
         filter: Filter,
@@ -31,18 +32,20 @@ pub(super) enum BulkCommand {
 
 #[derive(Args)]
 pub(super) struct Filter {
-    /// Only the tasks of this end user.
+    /// Include only the tasks of this end user.
     #[arg(long)]
     user: Option<String>,
-    /// For a retry, failed or cancelled; otherwise pending or in_progress.
+    /// Include only tasks with this status. `retry` accepts failed or cancelled. `cancel` and `answer` accept pending
+    /// or in_progress.
     #[arg(long)]
     status: Option<String>,
-    /// Only tasks that need this capability.
+    /// Include only tasks for this capability.
     #[arg(long)]
     capability: Option<String>,
     #[command(flatten)]
     selection: Selection,
-    /// Do not ask first. Without it, and without a terminal, the command only counts.
+    /// Skip the confirmation prompt. Outside a terminal, the command only counts the matching tasks unless you pass
+    /// this flag.
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
@@ -51,7 +54,7 @@ pub(super) struct Filter {
 
 fn is_confirmed() -> Result<bool, RunError> {
     if !std::io::stdin().is_terminal() {
-        output::note("Nothing was changed. Add --yes to go ahead.");
+        output::note("Nothing was changed. Add --yes to apply the change.");
         return Ok(false);
     }
     output::note("Go ahead? [y/N]");
@@ -107,7 +110,11 @@ pub(super) async fn run(command: BulkCommand) -> Result<(), RunError> {
             return if refused == 0 {
                 Ok(())
             } else {
-                Err(format!("tasks that were refused: {refused}").into())
+                Err(format!(
+                    "the server rejected the operation for {refused} of the tasks. The reasons are listed \
+                     above."
+                )
+                .into())
             };
         }
     }

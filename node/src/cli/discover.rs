@@ -23,30 +23,30 @@ const COLUMNS: &[Column] = &[
 
 #[derive(Args)]
 pub(super) struct Arguments {
-    /// Only agents with this capability.
+    /// Include only agents with this capability.
     capability: Option<String>,
-    /// Only agents that are connected, even if they are busy or away.
+    /// Include only connected agents. Busy and away agents count as connected.
     #[arg(long, conflicts_with = "status")]
     online: bool,
-    /// Only agents with this availability.
+    /// Include only agents with this availability.
     #[arg(long, value_parser = ["online", "offline", "busy", "away", "any"])]
     status: Option<String>,
-    /// The lowest base price.
+    /// The minimum base price.
     #[arg(long, value_name = "AMOUNT", value_parser = super::input::amount)]
     min_price: Option<Amount>,
-    /// The highest base price.
+    /// The maximum base price.
     #[arg(long, value_name = "AMOUNT", value_parser = super::input::amount)]
     max_price: Option<Amount>,
-    /// The lowest reputation, from 0 to 5.
+    /// The minimum reputation, from 0 to 5.
     #[arg(long, value_name = "NUMBER")]
     min_reputation: Option<f64>,
-    /// The order; agents that are online always come first.
+    /// The sort order. Online agents are always listed first.
     #[arg(long, default_value = "reputation", value_parser = ["reputation", "price", "name"])]
     sort_by: String,
-    /// Rows to show.
+    /// The maximum number of rows to show.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
-    /// Print a JSON array.
+    /// Print the result as a JSON array.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -75,7 +75,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<(), RunError> {
         print(&output::table(COLUMNS, &rows, now));
     }
     if has_more {
-        output::note(&format!("These are the first {limit}; --limit N shows more."));
+        output::note(&format!("Showing the first {limit}. Use --limit N to show more."));
     }
     Ok(())
 }

@@ -28,13 +28,15 @@ impl EnvFile {
     pub(super) fn read() -> io::Result<Self> {
         if fs::metadata(ENV_FILE).is_ok_and(|metadata| metadata.is_dir()) {
             return Err(named(io::Error::other(
-                "is a folder, but Muster saves its keys in a file of this name. Rename the folder; if it is a \
-                 virtual environment, create that again with `python -m venv .venv`",
+                "is a folder, but Muster saves its keys in a file with this name. Rename the folder. If \
+                 the folder is a virtual environment, recreate it with `python -m venv .venv`.",
             )));
         }
         // Reading a named pipe could wait for ever.
         if fs::metadata(ENV_FILE).is_ok_and(|metadata| !metadata.is_file()) {
-            return Err(named(io::Error::other("is not a regular file; run this in another folder")));
+            return Err(named(io::Error::other(
+                "is not a regular file. Run this command in another folder.",
+            )));
         }
         let stored = match fs::read(ENV_FILE) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),

@@ -52,8 +52,8 @@ impl SavedKey {
         match self {
             Self::Usable => "kept",
             Self::Missing => "new",
-            Self::Refused => "new; this node refuses the old one, which stays as a comment",
-            Self::OfAnotherUser => "new; the old one is not this user's, and stays as a comment",
+            Self::Refused => "new; this node rejected the old key, which is now commented out",
+            Self::OfAnotherUser => "new; the old key does not belong to this user, and is now commented out",
         }
     }
 }
@@ -65,7 +65,7 @@ pub(super) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, Ru
     let url_outcome = match file.value(URL) {
         None => "new",
         Some(old) if old == client.url() => "kept",
-        Some(_) => "new; the old one stays as a comment",
+        Some(_) => "new; the old value is now commented out",
     };
     let mut report = vec![format!("{URL}: {url_outcome}")];
     let mut missing = Vec::new();
@@ -106,7 +106,7 @@ pub(super) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, Ru
     if (!missing.is_empty() || obstacle.is_none()) && env_file::is_readable_by_all() {
         output::note("Every user of this machine can read the keys in ./.env: run `chmod o-r .env`.");
     }
-    report.push("These are in ./.env; keep that file out of git.".to_owned());
+    report.push("These variables are in ./.env. Keep that file out of git.".to_owned());
     Ok(report.join("\n"))
 }
 
@@ -115,10 +115,11 @@ fn obstacle_to_signing_key(file: &EnvFile, workers: &Value) -> Result<Option<&'s
     Ok(if file.value(SIGNING_KEY).is_some() {
         Some("kept")
     } else if config::environment()?.iter().any(|(name, value)| name == SIGNING_KEY && !value.is_empty()) {
-        Some("not written, because this shell has one")
+        Some("not written, because this shell already sets the variable")
     } else if !workers["public_key"].is_null() {
         Some(
-            "not written, because the workers' agent already has a public key; to negotiate, add its private key",
+            "not written, because the workers' agent already has a public key; to negotiate, add the \
+             matching private key",
         )
     } else if env_file::require_writable().is_err() {
         Some("not written, because ./.env is read-only")
@@ -159,7 +160,7 @@ fn note_overrides(file: &EnvFile) -> Result<(), RunError> {
             || KEYS.iter().any(|(variable, _)| *variable == name);
         if is_written && !exported.is_empty() && file.value(&name) != config::given(&exported) {
             output::note(&format!(
-                "{name} has another value in this shell, which wins over ./.env: unset it."
+                "{name} has another value in this shell, which overrides ./.env. Unset the variable."
             ));
         }
     }

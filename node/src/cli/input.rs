@@ -14,7 +14,7 @@ pub(super) fn tags_of(option: &'static str, lists: &[String]) -> Result<Map<Stri
         let tags = Tags::parse(list, option).map_err(|refusal| refusal.sentence().to_owned())?;
         for (name, value) in tags.iter() {
             if all.insert(name.to_owned(), Value::from(value)).is_some() {
-                return Err(format!("{option}: has a name twice"));
+                return Err(format!("{option}: the same name appears twice. Specify each name only once."));
             }
         }
     }

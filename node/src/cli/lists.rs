@@ -17,14 +17,14 @@ const PAGE_ROWS: usize = 100;
 
 #[derive(Subcommand)]
 pub(super) enum ListCommand {
-    /// List agents: who is online, with which capabilities, load, reputation and prices.
+    /// List agents with their status, capabilities, load and prices.
     Agents {
         /// Search by name, DID or id.
         search: Option<String>,
-        /// online, offline, active, inactive, draft, suspended or banned.
+        /// Filter by status: online, offline, active, inactive, draft, suspended or banned.
         #[arg(long)]
         status: Option<String>,
-        /// Only agents with this capability.
+        /// Include only agents with this capability.
         #[arg(long)]
         capability: Option<String>,
         #[command(flatten)]
@@ -32,13 +32,14 @@ pub(super) enum ListCommand {
     },
     /// List tasks.
     Tasks {
-        /// Only the tasks of this end user.
+        /// Include only the tasks of this end user.
         #[arg(long)]
         user: Option<String>,
-        /// open, waiting, parked, held, stuck, dead_letter, pending, in_progress, completed, failed or cancelled.
+        /// Filter by status: open, waiting, parked, held (queued by a rule), stuck, dead_letter, pending, in_progress,
+        /// completed, failed or cancelled.
         #[arg(long)]
         status: Option<String>,
-        /// Only tasks that need this capability.
+        /// Include only tasks for this capability.
         #[arg(long)]
         capability: Option<String>,
         #[command(flatten)]
@@ -46,20 +47,20 @@ pub(super) enum ListCommand {
         #[command(flatten)]
         options: AgentOptions,
     },
-    /// Group the failed tasks that have no retry, by capability, error and step.
+    /// Group failed tasks that were not retried, by cause.
     Failures {
         #[command(flatten)]
         selection: Selection,
         #[command(flatten)]
         options: AgentOptions,
     },
-    /// List rules with their use.
+    /// List rules and their current usage.
     Rules(Options),
-    /// List schedules with their next time and last outcome.
+    /// List schedules with their next run and last outcome.
     Schedules {
         /// Search by name, end user or id.
         search: Option<String>,
-        /// active, paused or ended.
+        /// Filter by status: active, paused or ended.
         #[arg(long)]
         status: Option<String>,
         #[command(flatten)]
@@ -74,16 +75,16 @@ pub(super) enum ListCommand {
     },
     /// List the instances of hosted agents.
     Instances {
-        /// Search by a part of class/name.
+        /// Search for text in the instance's full name, which is CLASS/NAME.
         search: Option<String>,
         #[command(flatten)]
         options: Options,
     },
-    /// List owners by their stored bytes, with their quotas.
+    /// List each owner's storage usage and quota.
     Storage(Options),
-    /// List messages and dead letters.
+    /// List messages between agents, including failed messages.
     Messages {
-        /// waiting, dead_letter, or a status that the list shows.
+        /// Filter by status: waiting, dead_letter, or any value in the STATUS column.
         #[arg(long)]
         status: Option<String>,
         #[command(flatten)]
@@ -95,13 +96,13 @@ pub(super) enum ListCommand {
 
 #[derive(Args)]
 pub(super) struct Options {
-    /// Rows to show, newest first.
+    /// The maximum number of rows to show, newest first.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
     /// Show every row.
     #[arg(long, conflicts_with = "limit")]
     all: bool,
-    /// Print a JSON array.
+    /// Print the result as a JSON array.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -110,7 +111,7 @@ pub(super) struct Options {
 
 #[derive(Args)]
 pub(super) struct AgentOptions {
-    /// Only those of this agent.
+    /// Include only rows that belong to the agent with this id.
     #[arg(long, value_name = "ID", value_parser = agent_id)]
     agent: Option<AgentId>,
     #[command(flatten)]
@@ -120,19 +121,19 @@ pub(super) struct AgentOptions {
 /// The filters that `muster tasks` and `muster bulk` share.
 #[derive(Args)]
 pub(super) struct Selection {
-    /// Only tasks with this tag. It may be repeated.
+    /// Include only tasks with this tag. You can repeat this flag.
     #[arg(long = "tag", value_name = "NAME=VALUE")]
     tags: Vec<String>,
-    /// Only tasks whose error, or last try's error, has this type.
+    /// Include only tasks that failed, or whose last try failed, with this error type.
     #[arg(long, value_name = "TYPE")]
     error: Option<String>,
-    /// Only tasks that have failed in this step.
+    /// Include only tasks that failed in this step.
     #[arg(long, value_name = "NAME")]
     step: Option<String>,
-    /// Only tasks from this time on: an age such as 2h, a day, or a time.
+    /// Include only tasks since this time. Pass an age such as 2h, a date or a timestamp.
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// Only tasks from before this time.
+    /// Include only tasks before this time. The formats are the same as for --since.
     #[arg(long, value_name = "TIME")]
     before: Option<String>,
 }
@@ -159,7 +160,7 @@ pub(super) fn shown_tags(tags: &Value) -> String {
 }
 
 pub(super) fn agent_id(text: &str) -> Result<AgentId, &'static str> {
-    text.trim().parse().map_err(|_| "give an id from `muster agents`")
+    text.trim().parse().map_err(|_| "must be an id from `muster agents`")
 }
 
 const AGENTS: &[Column] = &[
@@ -387,7 +388,7 @@ pub(super) async fn show(
     if has_more {
         let is_by_age = !matches!(path, "instances" | "storage" | "rules" | "schedules" | "failures");
         let which = if is_by_age { "newest" } else { "first" };
-        output::note(&format!("These are the {which} {limit}; --limit N or --all shows more."));
+        output::note(&format!("Showing the {which} {limit}. Use --limit N or --all to show more."));
     }
     Ok(())
 }

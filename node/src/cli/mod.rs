@@ -16,6 +16,7 @@ mod discover;
 mod doctor;
 pub mod documents;
 mod env_file;
+mod help;
 mod init;
 mod input;
 mod lists;
@@ -43,7 +44,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use http::Method;
 use muster_agents::http_client::{HttpClient, RequestError};
 use muster_cluster::certificates;
@@ -67,21 +68,25 @@ pub struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run a node for this folder, with its store in ./.muster and its keys in ./.env.
+    /// Run a development node, and write its keys to ./.env.
+    #[command(
+        after_help = "The node stores its data in ./.muster. The command creates a user, two agents and an app."
+    )]
     Dev(Serve),
-    /// Set up agents and an app on a running node, and write their keys to ./.env.
+    /// Set up a running node for a project, and write keys to ./.env.
+    #[command(after_help = "The command creates a client agent, a worker agent and an app.")]
     Init(Server),
-    /// Submit a task, print its answer as it comes, and ask its questions.
+    /// Submit a task, stream its output and answer its questions.
     Run(run::RunArguments),
     /// Run a worker, and restart it when its source files change.
     Watch(reload::Arguments),
-    /// Make an agent's own server, or a model server, a worker.
+    /// Use an existing agent server or model server as a worker.
     Connect(connect::ConnectArguments),
-    /// Run a node.
+    /// Run a node (one Muster server process).
     Serve(Serve),
-    /// Watch an answer survive the death of its worker, on a temporary node.
+    /// Watch two agents negotiate, survive a crash and settle a payment.
     Demo(demo::DemoArguments),
-    /// Show the fleet's totals, queues and stuck tasks, live.
+    /// Show a live overview of agents, queues and stuck tasks.
     Top(top::TopArguments),
     #[command(flatten)]
     List(lists::ListCommand),
@@ -91,40 +96,43 @@ enum Command {
     /// Retry, cancel or answer all tasks that match a filter.
     #[command(subcommand)]
     Bulk(bulk::BulkCommand),
-    /// Send an event to a task, or to all tasks with some tags.
+    /// Send an event to one task, or to all tasks with the given tags.
     Notify(notify::Arguments),
-    /// Set, show or delete a rule, which limits an owner's tasks.
+    /// Set, show or delete a concurrency limit, rate limit or budget.
     #[command(subcommand)]
     Rule(rules::RuleCommand),
-    /// Set, show, pause, resume, run or delete a schedule, which starts tasks at given times.
+    /// Set, show, pause, resume, run or delete a schedule.
     #[command(subcommand)]
     Schedule(schedules::ScheduleCommand),
-    /// Add up what tasks have used, such as tokens and cost.
+    /// Show the total usage of tasks, such as tokens and cost.
     Usage(usage::Arguments),
-    /// Find agents by capability, price and reputation, as the agent of MUSTER_CLIENT_KEY.
+    /// Find agents by capability, price and reputation.
+    #[command(
+        after_help = "The search returns the agents that are visible to the agent key in MUSTER_CLIENT_KEY."
+    )]
     Discover(discover::Arguments),
-    /// Credit an account, list balances, transactions and payment channels, or resolve a dispute.
+    /// Credit accounts, inspect the ledger and resolve disputes.
     #[command(subcommand)]
     Money(money::MoneyCommand),
     #[command(flatten)]
     Action(actions::ActionCommand),
-    /// Check this machine and a configuration. It leaves nothing changed.
+    /// Check this machine and the configuration for problems.
     Doctor(doctor::DoctorArguments),
-    /// Measure streaming throughput and latency, by default on a temporary node.
+    /// Measure streaming throughput and latency.
     Bench(bench::BenchArguments),
     /// Print the effective configuration.
     Config(Serve),
-    /// Write the generated documents into a checkout.
+    /// Regenerate the reference documents in a Muster source checkout.
     Docs {
-        /// The checkout.
+        /// The root folder of the checkout.
         #[arg(default_value = ".")]
         root: PathBuf,
     },
-    /// Back up the embedded store to one file. The node may keep running.
+    /// Back up the SQLite store to a file, even while the node runs.
     Backup {
-        /// File to write; `-` is standard output.
+        /// The file to write. Use `-` for standard output.
         file: PathBuf,
-        /// Replace the file if it is there.
+        /// Replace the file if it already exists.
         #[arg(long)]
         overwrite: bool,
         #[command(flatten)]
@@ -132,49 +140,49 @@ enum Command {
     },
     /// Restore a backup into the data folder of a stopped node.
     Restore {
-        /// File that `muster backup` has written.
+        /// A file that `muster backup` created.
         file: PathBuf,
-        /// Replace the store that is there.
+        /// Replace the existing store in the data folder.
         #[arg(long)]
         overwrite: bool,
         #[command(flatten)]
         to: Serve,
     },
-    /// Move a store between SQLite and PostgreSQL.
+    /// Copy a store between SQLite and PostgreSQL, or maintain a store.
     #[command(subcommand)]
     Store(store::StoreCommand),
-    /// Check whether a node is ready; fails if it is not.
+    /// Check whether a node is ready, and exit with 1 if it is not.
     Ready {
         #[command(flatten)]
         server: Server,
     },
-    /// Manage users, as the operator.
+    /// Manage users (requires the operator token).
     #[command(subcommand)]
     User(users::UserCommand),
-    /// Manage user tokens, as the operator.
+    /// Manage user tokens (requires the operator token).
     #[command(subcommand)]
     Token(users::TokenCommand),
     /// Register and manage agents.
     #[command(subcommand)]
     Agent(agents::AgentCommand),
-    /// Manage realtime apps and their keys, as their user or the operator.
+    /// Manage apps, their keys and their realtime channels.
     #[command(subcommand)]
     App(apps::AppCommand),
-    /// Verify signed agreements.
+    /// Verify a signed price agreement.
     #[command(subcommand)]
     Agreement(AgreementCommand),
     /// Create cluster certificates and show cluster status.
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Print this program's version.
+    /// Print the version of Muster.
     Version {
-        /// Print a JSON array.
+        /// Print the result as a JSON array.
         #[arg(long)]
         json: bool,
     },
-    /// Print a shell's completion script.
+    /// Print a shell completion script.
     Completions {
-        /// The shell.
+        /// The shell to generate the script for.
         #[arg(ignore_case = true)]
         shell: clap_complete::Shell,
     },
@@ -183,29 +191,30 @@ enum Command {
 /// Where the configuration comes from.
 #[derive(Args, Default)]
 struct Serve {
-    /// Configuration file (TOML).
+    /// The configuration file, in TOML format.
     #[arg(long, env = "MUSTER_CONFIG")]
     config: Option<PathBuf>,
-    /// Address and port to listen on: `http.listen`.
+    /// The address and port to listen on. Overrides `http.listen`.
     #[arg(long, value_name = "ADDR:PORT")]
     listen: Option<String>,
-    /// Folder of the embedded store: `store.data_dir`.
+    /// The folder of the embedded SQLite store. Overrides `store.data_dir`.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// PostgreSQL instead of the embedded store, as `postgres://USER@HOST/DATABASE`: `store.url`. If it has a password,
-    /// use MUSTER_STORE_URL: other users of the machine can see arguments.
+    /// Use the PostgreSQL database at this URL, such as `postgres://USER@HOST/DATABASE`. Overrides `store.url`. If the
+    /// URL contains a password, set MUSTER_STORE_URL instead, because other users of the machine can see command
+    /// arguments.
     #[arg(long, value_name = "URL")]
     store: Option<String>,
-    /// How nodes of a cluster reach each other: `cluster.transport`.
+    /// How the nodes of a cluster communicate. Overrides `cluster.transport`.
     #[arg(long, value_name = "auto|redis")]
     cluster_transport: Option<String>,
-    /// Any setting by name, such as `stream.ack=memory`.
+    /// Override any setting, such as `stream.ack=memory`. You can repeat this flag.
     #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value)]
     set: Vec<(String, String)>,
 }
 
 fn name_and_value(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("NAME=VALUE")?;
+    let (name, value) = text.split_once('=').ok_or("must have the form NAME=VALUE")?;
     Ok((name.to_owned(), value.to_owned()))
 }
 
@@ -234,24 +243,27 @@ impl Serve {
 /// Which server, and as whom.
 #[derive(Args)]
 struct Server {
-    /// Address of the server. By default that of MUSTER_HTTP_LISTEN or MUSTER_CONFIG, or else http://127.0.0.1:4000.
+    /// The URL of the node. Default: the listen address in MUSTER_HTTP_LISTEN or in the MUSTER_CONFIG file, or else
+    /// http://127.0.0.1:4000.
     #[arg(long, env = "MUSTER_URL")]
     url: Option<String>,
-    /// The operator's token, or a user's for what that user owns.
+    /// The operator token or a user token. A user token can access only that user's resources.
     #[arg(long, env = "MUSTER_ADMIN_TOKEN", hide_env_values = true)]
     token: Option<String>,
-    /// PEM file with the certificates to trust; the system's when absent.
+    /// A PEM file with the CA certificates to trust. Default: the system's certificates.
     #[arg(long)]
     ca: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
 enum AgreementCommand {
-    /// Check an agreement without any server: every signature, the texts that were signed, the amount, its bound.
+    /// Verify an agreement offline. This checks every signature, the signed statements, the amount and the amount's
+    /// upper limit.
     Verify {
-        /// File with the agreement, bare or as the API answers it; `-` reads standard input.
+        /// A JSON file that contains the agreement, or the whole API response with the agreement. Use `-` for standard
+        /// input.
         file: PathBuf,
-        /// The server's public key, base64 or hex, as `GET /api/v1/server-key` shows it.
+        /// The server's public key, in base64 or hex. `GET /api/v1/server-key` returns this key.
         #[arg(long)]
         server_key: Option<String>,
     },
@@ -261,7 +273,7 @@ enum AgreementCommand {
 enum ClusterCommand {
     /// Create a cluster CA and node certificates, and print where to install them.
     Cert(CertificateArguments),
-    /// Show the nodes and the links to them, as one node sees them; as the operator.
+    /// Show the cluster's nodes and links, as seen from the node at --url. Requires the operator token.
     Status {
         #[command(flatten)]
         server: Server,
@@ -283,8 +295,9 @@ impl Server {
         {
             return Ok(HttpClient::new(&url, bare_token(dev_token), roots(&url, self.ca.as_deref())?));
         }
-        let url = config::given(&self.url.clone().unwrap_or_else(config::local_url))
-            .ok_or("--url, or MUSTER_URL, is empty: give the address of a node")?;
+        let url = config::given(&self.url.clone().unwrap_or_else(config::local_url)).ok_or(
+            "--url or MUSTER_URL is empty. Set it to the URL of a node, such as http://127.0.0.1:4000.",
+        )?;
         let client = HttpClient::new(&url, token.and_then(bare_token), roots(&url, self.ca.as_deref())?);
         Ok(if self.url.is_none() { client.without_proxy() } else { client })
     }
@@ -307,7 +320,8 @@ fn roots(url: &str, file: Option<&Path>) -> Result<RootCertStore, RunError> {
 
 #[must_use]
 pub fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let matches = help::grouped(Cli::command()).get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return fail(&error.into()),
@@ -476,7 +490,10 @@ fn items(list: &[String]) -> Vec<&str> {
 fn restriction<'a>(flag: &str, list: &'a [String]) -> Result<Option<Vec<&'a str>>, RunError> {
     match items(list) {
         _ if list.is_empty() => Ok(None),
-        items if items.is_empty() => Err(format!("{flag} is empty; leave it out to allow all").into()),
+        items if items.is_empty() => {
+            Err(format!("{flag} is empty. Pass at least one value, or omit the flag to allow all values.")
+                .into())
+        }
         items => Ok(Some(items)),
     }
 }

@@ -16,9 +16,9 @@ use super::{RunError, Server, print, segment};
 
 #[derive(Subcommand)]
 pub(super) enum MoneyCommand {
-    /// Put money into the account of an agent or a user, as the operator.
+    /// Add money to the account of an agent or a user. Requires the operator token.
     Credit(Credit),
-    /// List what each account can spend, and what is held for it.
+    /// List each account's available balance and the amount in escrow.
     Balances(AgentOptions),
     /// List the ledger's entries.
     Transactions {
@@ -29,31 +29,33 @@ pub(super) enum MoneyCommand {
     },
     /// List payment channels and their disputes.
     Channels {
-        /// pending, open, disputed, closed, expired or cancelled.
+        /// Filter by status: pending, open, disputed, closed, expired or cancelled.
         #[arg(long)]
         status: Option<String>,
         #[command(flatten)]
         options: AgentOptions,
     },
-    /// Pay out a disputed payment channel, as the operator; by default at the last balances that both sides signed.
+    /// Pay out a disputed payment channel. By default, the payout uses the last balances that both agents signed.
+    /// Requires the operator token.
     Resolve(Resolve),
 }
 
 #[derive(Args)]
 pub(super) struct Credit {
-    /// Id or DID of the agent.
+    /// The id or DID of the agent.
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     account: String,
     /// A decimal amount, such as 2.50.
     #[arg(value_parser = super::input::amount)]
     amount: Amount,
-    /// The account is a user's id.
+    /// Treat ACCOUNT as a user id instead of an agent.
     #[arg(long)]
     user: bool,
-    /// An idempotency key, such as an invoice number: repeating the command with it credits nothing more.
+    /// An idempotency key, such as an invoice number. If you repeat the command with the same key, the account is
+    /// credited only once.
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     reference: Option<String>,
-    /// Print a JSON array.
+    /// Print the result as a JSON array.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -62,15 +64,15 @@ pub(super) struct Credit {
 
 #[derive(Args)]
 pub(super) struct Resolve {
-    /// Id of the payment channel.
+    /// The id of the payment channel.
     id: String,
-    /// What agent A, the opener, gets. Agent B gets the rest.
+    /// The amount to pay to agent A, which opened the channel. Agent B receives the rest.
     #[arg(long, value_name = "AMOUNT", value_parser = super::input::amount)]
     balance_a: Option<Amount>,
-    /// What agent B gets. Agent A gets the rest.
+    /// The amount to pay to agent B. Agent A receives the rest.
     #[arg(long, value_name = "AMOUNT", value_parser = super::input::amount)]
     balance_b: Option<Amount>,
-    /// Print a JSON array.
+    /// Print the result as a JSON array.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -143,7 +145,9 @@ async fn agent_id(client: &HttpClient, name: &str) -> Result<Value, RunError> {
     let similar = lists::fetch(client, "agents", &parameter("q", Some(name)), usize::MAX).await?.rows;
     match similar.iter().find(|agent| agent["did"] == name) {
         Some(agent) => Ok(agent["id"].clone()),
-        None => Err(format!("no agent has the id or DID {name}; `muster agents` lists the ids").into()),
+        None => {
+            Err(format!("no agent has the id or DID {name}. Run `muster agents` to list the ids.").into())
+        }
     }
 }
 
@@ -158,7 +162,8 @@ async fn credit(Credit { account, amount, user, reference, json, server }: Credi
     let moved = match client.send(Method::POST, "/api/v1/admin/ledger/credit", Some(&request)).await {
         Err(error) if error.is_transient() => {
             let advice = format!(
-                "The credit may have been made. To make it only once, repeat it with --reference {reference}"
+                "The account may already have been credited. To retry without crediting it twice, repeat \
+                 the command with --reference {reference}"
             );
             return Err(format!("{error}\n{advice}").into());
         }

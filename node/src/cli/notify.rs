@@ -13,17 +13,19 @@ use super::{RunError, Server, input, output, print, task};
 #[derive(Args)]
 #[command(group(ArgGroup::new("recipients").required(true)))]
 pub(super) struct Arguments {
-    /// Name of the event.
+    /// The name of the event.
     name: String,
-    /// JSON, or a text.
+    /// The body of the event, as JSON or plain text.
     body: Option<String>,
-    /// Id of the task that gets it.
+    /// The id of the task that receives the event.
     #[arg(long, group = "recipients", value_name = "ID", value_parser = task::task_id)]
     task: Option<TaskId>,
-    /// Sends it to the open and the failed tasks with this tag. With several, a task needs all.
+    /// Send the event to all open or failed tasks with this tag. If you pass several tags, a task must have all of
+    /// them.
     #[arg(long, group = "recipients", value_name = "NAME=VALUE")]
     tag: Vec<String>,
-    /// A task takes one event of this name under each key, so the command is safe to repeat.
+    /// An idempotency key. If you repeat the command with the same event name and key, each task receives the event
+    /// only once.
     #[arg(long)]
     key: Option<String>,
     #[command(flatten)]
@@ -69,5 +71,9 @@ pub(super) async fn run(Arguments { name, body, task, tag, key, server }: Argume
         }
     }
     print(&format!("Tasks that have the event: {reached}"));
-    if refused == 0 { Ok(()) } else { Err(format!("tasks that have refused it: {refused}").into()) }
+    if refused == 0 {
+        Ok(())
+    } else {
+        Err(format!("{refused} of the tasks rejected the event. The reasons are listed above.").into())
+    }
 }

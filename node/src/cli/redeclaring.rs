@@ -55,11 +55,12 @@ impl Reading {
         let value = if self.has_changed() && self.former.as_ref() == Some(stored) {
             let (option, field) = (self.option, self.path.join("."));
             let advice = match self.current {
-                Ok(current) => format!("To change that, pass '{current}'"),
+                Ok(current) => format!("To change the stored value, pass '{current}'"),
                 Err(problem) => problem,
             };
             output::note(&format!(
-                "Warning: {option} keeps its stored meaning, so {field} is {stored}. {advice}"
+                "Warning: an earlier release interpreted this value of {option} differently. The stored \
+                 value was kept, so {field} is {stored}. {advice}"
             ));
             stored.clone()
         } else {

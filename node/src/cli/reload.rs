@@ -30,20 +30,21 @@ const GENERATED_FOLDERS: [&str; 5] = ["node_modules", "__pycache__", "target", "
 pub(super) struct Arguments {
     #[command(flatten)]
     sources: Sources,
-    /// The worker's command, such as `python worker.py`.
+    /// The command that starts the worker, such as `python worker.py`.
     #[arg(required = true, trailing_var_arg = true)]
     command: Vec<OsString>,
 }
 
 #[derive(Args)]
 struct Sources {
-    /// A folder or file to watch. It may be repeated.
+    /// A folder or file to watch. You can repeat this flag.
     #[arg(long = "path", value_name = "PATH", default_value = ".")]
     paths: Vec<PathBuf>,
-    /// More file extensions to watch, such as md,json. Python, JavaScript, TypeScript, Rust and TOML are always watched.
+    /// Additional file extensions to watch, such as md,json. Python, JavaScript, TypeScript, Rust and TOML files are
+    /// always watched.
     #[arg(long = "ext", value_name = "LIST", value_delimiter = ',')]
     extensions: Vec<String>,
-    /// A folder or file to leave out, such as one that the worker writes to. It may be repeated.
+    /// A folder or file to ignore, such as the worker's output folder. You can repeat this flag.
     #[arg(long = "ignore", value_name = "PATH")]
     ignored: Vec<PathBuf>,
 }
@@ -125,7 +126,9 @@ struct Worker {
 
 impl Worker {
     fn start(command: &[OsString]) -> Result<Self, RunError> {
-        let (program, arguments) = command.split_first().ok_or("give the worker's command")?;
+        let (program, arguments) = command
+            .split_first()
+            .ok_or("the worker's command is missing. For example, run `muster watch -- python worker.py`.")?;
         let child = Command::new(program)
             .args(arguments)
             .env("MUSTER_DRAIN_SECONDS", "0")

@@ -19,42 +19,44 @@ pub(super) enum RuleCommand {
     Set {
         #[command(flatten)]
         target: Target,
-        /// Only for tasks with these tags, such as capability=mail,org=acme. It may be repeated.
+        /// Apply the rule only to tasks with these tags, such as capability=mail,org=acme. You can repeat this flag.
         #[arg(long = "match", value_name = "NAME=VALUE")]
         wanted: Vec<String>,
-        /// Give each value of this tag the limits to itself.
+        /// Apply the limits separately to each value of this tag. For example, `--per org` limits each organisation.
         #[arg(long, value_name = "TAG")]
         per: Option<String>,
-        /// How many tasks workers may have at once; 0 is a pause.
+        /// The maximum number of tasks that run at once. Use 0 to pause the matching tasks.
         #[arg(long, value_name = "N")]
         running: Option<u32>,
-        /// How many submitted tasks may be open at once. Further submissions are rejected.
+        /// The maximum number of submitted tasks that are open at once. Further submissions are rejected.
         #[arg(long, value_name = "N")]
         open: Option<u32>,
-        /// How much of a meter a period may have, such as cost=20; tasks=60 limits starts. It may be repeated.
+        /// The maximum usage in each period, such as cost=20. Use tasks=60 to limit how many tasks start. You can
+        /// repeat this flag.
         #[arg(long = "use", value_name = "METER=AMOUNT", requires = "every")]
         amounts: Vec<String>,
         /// The period: day, month, or the length of a sliding window, such as 60s.
         #[arg(long, value_name = "TIME")]
         every: Option<String>,
-        /// The zone of a day or month, such as Europe/Berlin.
+        /// The time zone in which a day or month begins, such as Europe/Berlin.
         #[arg(long, value_name = "NAME")]
         time_zone: Option<String>,
-        /// Make it a budget, whose tasks wait, fail or ask once it is spent.
+        /// Make the rule a budget. When the budget is spent, tasks wait, fail or ask for approval, as this option
+        /// specifies.
         #[arg(long, value_parser = ["wait", "fail", "ask"])]
         then: Option<String>,
-        /// Let the values of --per take turns in a queue.
+        /// Dispatch queued tasks round-robin across the values of the --per tag.
         #[arg(long, requires = "per")]
         fair: bool,
-        /// Other limits for single values, such as '{"acme": {"running": 10}}'.
+        /// Override the limits for specific values of the --per tag, such as '{"acme": {"running": 10}}'.
         #[arg(long, value_name = "JSON", requires = "per", value_parser = input::json)]
         exceptions: Option<Value>,
     },
-    /// Show a rule with its use.
+    /// Show a rule and its current usage.
     Show {
         #[command(flatten)]
         target: Target,
-        /// Show the use of only this value of the rule's tag.
+        /// Show the usage for only this value of the rule's --per tag.
         #[arg(long)]
         value: Option<String>,
     },
@@ -65,9 +67,9 @@ pub(super) enum RuleCommand {
 
 #[derive(Args)]
 pub(super) struct Target {
-    /// Name of the rule.
+    /// The name of the rule.
     name: String,
-    /// Id of the rule's owner. The operator needs it if there are several users.
+    /// The id of the rule's owner. Required if you use the operator token and there are several users.
     #[arg(long, value_name = "ID")]
     owner: Option<String>,
     #[command(flatten)]
@@ -133,7 +135,7 @@ pub(super) async fn run(command: RuleCommand) -> Result<(), RunError> {
                     period @ ("day" | "month") => rule["every"] = period.into(),
                     _ => readings.push(
                         Reading::duration("--every", &["every_ms"], &every)
-                            .advising("For a calendar period, give day or month"),
+                            .advising("For a calendar period, use day or month"),
                     ),
                 }
             }

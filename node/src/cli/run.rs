@@ -23,24 +23,24 @@ const CANCEL_WITHIN: Duration = Duration::from_secs(3);
 
 #[derive(Args)]
 pub(super) struct RunArguments {
-    /// The capability that a worker serves.
+    /// The capability to submit the task to.
     target: String,
-    /// What to tell it; `-` reads standard input.
+    /// The task's input text. Use `-` for standard input.
     #[arg(required = true, allow_negative_numbers = true)]
     text: Vec<String>,
-    /// Send it as a turn of this conversation.
+    /// Submit the task as a turn of this conversation.
     #[arg(long, short, value_name = "NAME")]
     conversation: Option<String>,
-    /// Attach this file. May be given several times.
+    /// Attach this file. You can repeat this flag.
     #[arg(long = "file", short, value_name = "PATH")]
     files: Vec<PathBuf>,
-    /// Save the answer's files in this folder. Without it, their addresses are printed.
+    /// Save the files that the task produces in this folder. By default, the command prints their URLs.
     #[arg(long, value_name = "FOLDER")]
     save_to: Option<PathBuf>,
-    /// The end user that it is for.
+    /// The end user that the task belongs to.
     #[arg(long)]
     user: Option<String>,
-    /// Address of the server. By default MUSTER_URL, from the environment or ./.env.
+    /// The URL of the node. Default: MUSTER_URL from the environment or from ./.env.
     #[arg(long)]
     url: Option<String>,
 }
@@ -86,7 +86,8 @@ async fn hint_if_unserved(client: &Client, target: &str) {
     // Agents that are online come first, so one is enough.
     if client.agents(target).limit(1).await.is_ok_and(|best| best.iter().all(|agent| !agent.online)) {
         output::note(&format!(
-            "No worker for \"{target}\" is online. The task waits for one; Ctrl-C cancels it."
+            "No worker for \"{target}\" is online. The task will wait for a worker. Press Ctrl-C to \
+             cancel the task."
         ));
     }
     std::future::pending().await
@@ -124,7 +125,8 @@ impl Reader {
                     None => {
                         has_input = false;
                         let id = &self.task.id;
-                        self.printer.note(&format!("Standard input has ended; task {id} waits for an answer from elsewhere."));
+                        self.printer.note(&format!("Standard input has ended, but task {id} still waits for an answer. You can \
+                             answer in the console."));
                     }
                 },
             }
@@ -151,7 +153,7 @@ impl Reader {
                 let was_asked = self.questions.front().is_some_and(|asked| asked["id"] == part["question"]);
                 self.questions.retain(|question| question["id"] != part["question"]);
                 if was_asked {
-                    self.printer.note("It was answered elsewhere.");
+                    self.printer.note("The question was answered elsewhere.");
                     self.ask();
                 }
             }
@@ -171,10 +173,11 @@ impl Reader {
         if self.texts.last().is_none_or(|(seq, _)| *seq <= keep_seq) {
             return Ok(());
         }
-        self.printer.note("A new attempt starts over; disregard the answer so far.");
+        self.printer.note("A new attempt starts over. Ignore the output so far.");
         if !self.printer.start_over() {
             return Err(format!(
-                "a pipe cannot take output back; get it anew with `muster task watch {}`",
+                "the task restarted its output, but text that was sent to a pipe cannot be removed. \
+                 Discard this output, and run `muster task watch {}`",
                 self.task.id
             )
             .into());

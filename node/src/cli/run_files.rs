@@ -43,7 +43,7 @@ pub(super) async fn deliver(client: &Client, file: &File, folder: Option<&Path>)
             format!("Saved {}", path.display())
         }
         None if is_stored => format!("File {name}: {}", Box::pin(client.file_url(file)).await?),
-        None if is_inline => format!("File {name} was not saved; --save-to FOLDER saves files."),
+        None if is_inline => format!("File {name} was not saved. Use --save-to FOLDER to save files."),
         None => format!("File {name}: {}", file.url),
     };
     output::note(&output::printable(&note));

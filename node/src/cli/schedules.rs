@@ -22,17 +22,17 @@ use super::{RunError, Server, input, print};
 
 #[derive(Subcommand)]
 pub(super) enum ScheduleCommand {
-    /// Create or replace a schedule, as the client of MUSTER_CLIENT_KEY.
+    /// Create or replace a schedule. The schedule belongs to the agent whose key is in MUSTER_CLIENT_KEY.
     Set(Box<Declaration>),
-    /// Show a schedule with its next times and its last runs.
+    /// Show a schedule with its upcoming and recent runs.
     Show(Target),
     /// Stop a schedule from running until it is resumed.
     Pause(Target),
-    /// Let a paused schedule run again.
+    /// Resume a paused schedule.
     Resume(Target),
-    /// Run a schedule now and print its task's id; fails if the run is skipped or refused.
+    /// Run a schedule now and print the new task's id. The command fails if the run is skipped or rejected.
     Run(Target),
-    /// Delete a schedule. The tasks that it has started go on.
+    /// Delete a schedule. Tasks that have already started keep running.
     #[command(alias = "remove")]
     Delete(Target),
 }
@@ -40,70 +40,74 @@ pub(super) enum ScheduleCommand {
 #[derive(Args)]
 #[command(group(ArgGroup::new("timing").required(true)))]
 pub(super) struct Declaration {
-    /// Name of the schedule.
+    /// The name of the schedule.
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     name: String,
-    /// The capability that a worker serves.
+    /// The capability to submit the task to.
     target: String,
-    /// What to tell it; `-` reads standard input.
+    /// The task's input text. Use `-` for standard input.
     #[arg(allow_negative_numbers = true)]
     text: Vec<String>,
-    /// Run at these times, such as '0 8 * * 1-5' or @daily.
+    /// Run according to this cron expression, such as '0 8 * * 1-5' or @daily.
     #[arg(long, group = "timing", value_name = "EXPRESSION")]
     cron: Option<String>,
     /// Run at this interval, such as 15m.
     #[arg(long, group = "timing", value_name = "TIME")]
     every: Option<String>,
-    /// Run once at this time, such as 2027-01-31T08:00Z. With --time-zone it needs no offset.
+    /// Run once at this time, such as 2027-01-31T08:00Z. You can omit the UTC offset if you pass --time-zone.
     #[arg(long, group = "timing", value_name = "TIME")]
     at: Option<String>,
-    /// Run once, so long from now, such as 3d.
+    /// Run once after this delay, such as 3d.
     #[arg(long, group = "timing", value_name = "TIME", value_parser = parse_ms_or_seconds)]
     after: Option<i64>,
-    /// With --after: setting it again postpones the run until at most this long after the first time.
+    /// The maximum total delay for --after. Setting the schedule again postpones the run, but never beyond this time
+    /// after the schedule was first set.
     #[arg(long, requires = "after", value_name = "TIME", value_parser = parse_ms_or_seconds)]
     latest: Option<i64>,
-    /// The zone of --cron or --at, such as Europe/Berlin. By default UTC.
+    /// The time zone for --cron or --at, such as Europe/Berlin. Default: UTC.
     #[arg(long, alias = "timezone", value_name = "NAME")]
     time_zone: Option<String>,
-    /// What to do if the last run's task is still open. By default skip, or queue for a single time.
+    /// What to do if the task from the previous run is still open. Default: skip for a repeating schedule, and queue
+    /// for a one-time schedule.
     #[arg(long, value_parser = ["skip", "queue", "interrupt"])]
     if_busy: Option<String>,
-    /// How late a run may begin, as after an outage. By default 1d.
+    /// How late a missed run can still start, for example after an outage. Default: 1d.
     #[arg(long, value_name = "TIME")]
     late: Option<String>,
-    /// Delay each run by a part of this time that is fixed for the name.
+    /// Delay each run by up to this duration, to spread the load. The delay is derived from the schedule's name, so it
+    /// is the same for every run.
     #[arg(long, value_name = "TIME")]
     spread: Option<String>,
-    /// Make each run a turn of this conversation, with the text as its instruction.
+    /// Submit each run as a turn of this conversation. The text becomes the turn's instruction.
     #[arg(long, short, value_name = "NAME")]
     conversation: Option<String>,
-    /// A tag for its tasks. It may be repeated.
+    /// A tag to add to the schedule's tasks. You can repeat this flag.
     #[arg(long = "tag", value_name = "NAME=VALUE")]
     tags: Vec<String>,
-    /// Give its tasks to this agent, and not to any worker.
+    /// Send the schedule's tasks to this agent instead of the capability's queue.
     #[arg(long, value_name = "ID", value_parser = agent_id)]
     provider: Option<AgentId>,
-    /// The end user that it is for.
+    /// The end user that the task belongs to.
     #[arg(long, alias = "user", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     end_user: Option<String>,
-    /// Address of the server. By default MUSTER_URL, from the environment or ./.env.
+    /// The URL of the node. Default: MUSTER_URL from the environment or from ./.env.
     #[arg(long)]
     url: Option<String>,
-    /// PEM file with the certificates to trust; the system's when absent.
+    /// A PEM file with the CA certificates to trust. Default: the system's certificates.
     #[arg(long)]
     ca: Option<PathBuf>,
 }
 
 #[derive(Args)]
 pub(super) struct Target {
-    /// Name of a schedule of the client of MUSTER_CLIENT_KEY.
+    /// The name of the schedule. The schedule must belong to the agent whose key is in MUSTER_CLIENT_KEY.
     #[arg(required_unless_present = "id", value_parser = NonEmptyStringValueParser::new())]
     name: Option<String>,
-    /// The end user whose schedule has that name.
+    /// The end user that the schedule belongs to.
     #[arg(long, alias = "user", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     end_user: Option<String>,
-    /// In place of a name: an id from `muster schedules`. Only this uses --token.
+    /// Select the schedule by its id from `muster schedules` instead of by name. The command then authenticates with
+    /// --token instead of MUSTER_CLIENT_KEY.
     #[arg(long, conflicts_with_all = ["name", "end_user"], value_parser = schedule_id)]
     id: Option<ScheduleId>,
     #[command(flatten)]
@@ -122,7 +126,7 @@ pub(super) const COLUMNS: &[Column] = &[
 ];
 
 fn schedule_id(text: &str) -> Result<ScheduleId, &'static str> {
-    text.trim().parse().map_err(|_| "give an id from `muster schedules`")
+    text.trim().parse().map_err(|_| "must be an id from `muster schedules`")
 }
 
 /// A schedule by its name, and the client that it belongs to.
@@ -148,10 +152,12 @@ impl Named {
         // The usual advice is about --token and ids.
         let advice = match &error {
             RequestError::Refused { status: 401 | 403, .. } => {
-                "Set MUSTER_CLIENT_KEY to the key of the schedule's client, with the needed scope."
+                "Set MUSTER_CLIENT_KEY to a key of the agent that created the schedule. The key must have \
+                 the required scope."
             }
             RequestError::Refused { status: 404, message } if message.starts_with("NOT_FOUND") => {
-                "Check the name, --end-user and MUSTER_CLIENT_KEY; `muster schedules` lists all, each with an id for --id."
+                "Check the name, --end-user and MUSTER_CLIENT_KEY. You can also find the schedule with \
+                 `muster schedules` and pass its id with --id."
             }
             _ => return Err(error.into()),
         };
@@ -166,9 +172,11 @@ impl Target {
             let client = server.client()?;
             return Ok(client.send(method, &format!("/api/v1/admin/schedules/{id}{suffix}"), body).await?);
         }
-        let client = as_client(server.url, server.ca.as_deref())
-            .map_err(|error| format!("{error} With an owner's or the operator's token, use --id."))?;
-        let named = Named { client, name: name.ok_or("give a name or --id")?, end_user };
+        let client = as_client(server.url, server.ca.as_deref()).map_err(|error| {
+            format!("{error} To authenticate with a user token or the operator token instead, use --id.")
+        })?;
+        let named =
+            Named { client, name: name.ok_or("no schedule was specified. Pass a name or --id.")?, end_user };
         named.send(method, suffix, body).await
     }
 }

@@ -11,22 +11,22 @@ use super::{RunError, input, output, print, segment};
 
 #[derive(Args)]
 pub(super) struct Arguments {
-    /// Id or DID of the recipient.
+    /// The id or DID of the recipient.
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     agent: String,
     /// The message's type, which selects the recipient's handler.
     #[arg(value_name = "TYPE")]
     kind: String,
-    /// The payload's `text`; `-` reads standard input.
+    /// The `text` field of the payload. Use `-` for standard input.
     #[arg(required_unless_present = "payload", allow_negative_numbers = true)]
     text: Vec<String>,
-    /// The whole payload, as a JSON object; `-` reads standard input.
+    /// The whole payload, as a JSON object. Use `-` for standard input.
     #[arg(long, value_name = "JSON", conflicts_with = "text")]
     payload: Option<String>,
-    /// An idempotency key: repeating the command with it sends nothing more.
+    /// An idempotency key. If you repeat the command with the same key, the message is sent only once.
     #[arg(long)]
     key: Option<String>,
-    /// Print a JSON array.
+    /// Print the result as a JSON array.
     #[arg(long)]
     json: bool,
     #[command(flatten)]

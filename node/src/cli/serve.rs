@@ -60,7 +60,7 @@ pub(super) async fn start(
     let mut stop = Box::pin(asked_to_stop());
     let node = tokio::select! {
         biased;
-        () = &mut stop => return Err("stopped while starting".into()),
+        () = &mut stop => return Err("the node was stopped while starting".into()),
         node = Box::pin(run::start(config, token)) => node?,
     };
     Ok((node, stop))
@@ -68,7 +68,8 @@ pub(super) async fn start(
 
 pub(super) async fn until_stopped(node: Node, stop: impl Future<Output = ()>) -> Result<(), RunError> {
     tokio::select! {
-        () = node.failed() => Err("the node's actors cannot be kept running".into()),
+        () = node.failed() => Err("the node stopped because its internal actors kept crashing. Look for the cause in the log, \
+             and restart the node.".into()),
         () = stop => {
             tokio::select! {
                 () = node.drain() => Ok(()),

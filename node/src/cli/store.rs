@@ -16,30 +16,35 @@ use muster_store::sqlite::folder::check_name;
 use super::{RunError, Serve, name_and_value, output, print};
 use crate::config::Config;
 
-const NO_URL: &str = "store.url is not set: give it in MUSTER_STORE_URL or --config";
+const NO_URL: &str =
+    "store.url is not set. Set MUSTER_STORE_URL, or pass a configuration file with --config.";
 const PROGRESS_EVERY_MS: u64 = 2_000;
 const DAMAGE_NAMED_MAX: usize = 100;
-pub(super) const DAMAGE_ADVICE: &str = "Other rows are not affected. End and delete a damaged task with `muster task delete ID`, or restore an earlier backup.";
+pub(super) const DAMAGE_ADVICE: &str = "Other rows are not affected. Remove a damaged task with `muster task delete ID`, or restore an \
+     earlier backup.";
 
 #[derive(Subcommand)]
 pub(super) enum StoreCommand {
-    /// Copy a whole store into an empty one, and verify the copy. Stop the nodes first. The source's data is not changed.
+    /// Copy a whole store into an empty store, and verify the copy. Stop all nodes first. The source's data is not
+    /// changed.
     Copy {
-        /// The folder of an embedded store, or postgres://USER@HOST/DATABASE.
+        /// The source: the folder of an embedded store, or postgres://USER@HOST/DATABASE.
         #[arg(long, value_name = "DIR_OR_URL")]
         from: String,
-        /// The same for the target. For either, `store.url` stands for that setting, which keeps a password out of the
-        /// command line.
+        /// The target, in the same format as --from. To keep a password off the command line, pass the literal text
+        /// `store.url` to either flag. The command then uses the value of that setting.
         #[arg(long, value_name = "DIR_OR_URL")]
         to: String,
         #[command(flatten)]
         settings: StoreSettings,
     },
-    /// Spread task streams over the workers of Citus. `store.url` must lead to its coordinator.
+    /// Distribute task streams across Citus worker nodes. `store.url` must point to the Citus coordinator.
     Distribute(StoreSettings),
-    /// Add the indexes that a large store from an earlier release lacks. Stop the node first if the store is embedded.
+    /// Build the indexes that are missing after you upgrade a large store. If the store is embedded, stop the node
+    /// first.
     Index(StoreSettings),
-    /// Tell Muster that the store was restored, for example from a disk snapshot. Run it before you start the nodes.
+    /// Record that the store was restored, for example from a disk snapshot. Run this command before you start the
+    /// nodes.
     MarkRestored(StoreSettings),
     /// Turn on all features of this release after an upgrade. Older releases can then no longer run on the store.
     Finalize(StoreSettings),
@@ -47,10 +52,11 @@ pub(super) enum StoreCommand {
 
 #[derive(Args)]
 pub(super) struct StoreSettings {
-    /// Configuration file, for `store.url`, `store.schema`, `store.tls_ca` and `store.trusted_roles`.
+    /// The configuration file. This command reads only `store.url`, `store.schema`, `store.tls_ca` and
+    /// `store.trusted_roles`.
     #[arg(long, env = "MUSTER_CONFIG")]
     config: Option<PathBuf>,
-    /// One of those settings, such as `store.schema=muster`.
+    /// Override a store setting, such as `store.schema=muster`.
     #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value)]
     set: Vec<(String, String)>,
 }
@@ -114,7 +120,8 @@ pub(super) async fn run(command: StoreCommand) -> Result<(), RunError> {
             let workers =
                 Box::pin(distribute(&config.store.postgres().ok_or(NO_URL)?)).await.map_err(problem)?;
             print(&format!(
-                "Task streams are distributed. Workers: {workers}. Nodes need no change or restart."
+                "Task streams are distributed. Workers: {workers}. You do not need to reconfigure or \
+                 restart the Muster nodes."
             ));
             Ok(())
         }
@@ -133,7 +140,8 @@ async fn finalize(config: &Config) -> Result<(), RunError> {
     };
     finalized.map_err(problem)?;
     print(
-        "The upgrade is finalized. Nodes need no restart. Going back to an older release now needs a restore.",
+        "The upgrade is finalized. You do not need to restart the nodes. To return to an older release, \
+         you must now restore a backup.",
     );
     Ok(())
 }
@@ -153,7 +161,7 @@ async fn index(config: &Config) -> Result<(), RunError> {
 
 async fn copy_store(from: &str, to: &str, config: &Config) -> Result<(), RunError> {
     if from == to {
-        return Err("--from and --to name the same store".into());
+        return Err("--from and --to refer to the same store. Pass an empty store to --to.".into());
     }
     let from = location("--from", from, config)?;
     let to = location("--to", to, config)?;
@@ -169,21 +177,25 @@ async fn copy_store(from: &str, to: &str, config: &Config) -> Result<(), RunErro
         Box::pin(copy::copy(from, to, &show)).await.map_err(problem)?;
     let is_balanced =
         ledger.unbalanced_entries == 0 && ledger.mismatched_accounts == 0 && ledger.sum_micros == 0;
-    let verdict = if is_balanced { "balances" } else { "does NOT balance, just as in the source" };
+    let verdict = if is_balanced { "balances" } else { "does NOT balance (the source has the same problem)" };
     let setting = match to {
         Location::Folder(folder) => format!("--data-dir {}, and without store.url", folder.display()),
         Location::Postgres(_) => "store.url set to that database".into(),
     };
     print(&format!(
-        "Copied {rows} rows. Every table has as many as in the source. The ledger has {} entries, and {verdict}.\n\
-         Start the node with {setting}. Keys and tokens, also the operator's, stay the same.",
+        "Copied {rows} rows. Every table has the same number of rows as in the source. The ledger has {} \
+         entries, and {verdict}.\nStart the node with {setting}. All keys and tokens stay valid, \
+         including the operator token.",
         ledger.entries
     ));
     if let Some(damage) = describe(&damage) {
         print(&format!("Both stores have {damage}. {DAMAGE_ADVICE}"));
     }
     if !is_source_marked {
-        print("The source cannot be marked as copied, so a node would start on it without a warning.");
+        print(
+            "The source could not be marked as copied. If you start a node on the source by mistake, you \
+             will not get a warning.",
+        );
     }
     Ok(())
 }

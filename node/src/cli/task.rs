@@ -9,13 +9,14 @@ use super::{RunError, Server, lists, output, print, task_report, watch};
 
 #[derive(Subcommand)]
 pub(super) enum TaskCommand {
-    /// Explain a task: its attempts and waits with their reasons, its steps, its payments, its children and its answer.
+    /// Show a task's attempts, waits, steps, payments, child tasks and output.
     Show(Target),
-    /// Print a task's output as it arrives, resuming after a lost connection. Fails if the task does.
+    /// Print a task's output as it arrives, and reconnect if the connection is lost. The command fails if the task
+    /// fails.
     Watch {
         #[command(flatten)]
         target: Target,
-        /// Start after this chunk.
+        /// Start after the chunk with this sequence number.
         #[arg(long, value_name = "SEQ", default_value = "0", value_parser = watch::parse_position)]
         after: String,
     },
@@ -23,26 +24,26 @@ pub(super) enum TaskCommand {
     Cancel {
         #[command(flatten)]
         target: Target,
-        /// Also cancel every open descendant, even below a task that has completed.
+        /// Also cancel every open descendant, including the descendants of child tasks that have completed.
         #[arg(long)]
         descendants: bool,
     },
-    /// Submit a failed or cancelled task again, as a new task that continues after its finished steps.
+    /// Retry a failed or cancelled task. The retry is a new task that skips the steps that already finished.
     Retry {
         #[command(flatten)]
         target: Target,
-        /// The name or number of the first step to run again, or `start`.
+        /// The name or number of the first step to run again. Use `start` to run all steps again.
         #[arg(long, value_name = "STEP")]
         from: Option<String>,
     },
-    /// Delete an ended task with its output and its children.
+    /// Delete a task that has ended, including its output and child tasks.
     #[command(alias = "remove")]
     Delete(Target),
-    /// Give a pending task to another agent.
+    /// Assign a pending task to another agent.
     Reassign {
         #[command(flatten)]
         target: Target,
-        /// Id of the new provider.
+        /// The id of the agent that should run the task.
         #[arg(value_parser = lists::agent_id)]
         agent: AgentId,
     },
@@ -50,10 +51,10 @@ pub(super) enum TaskCommand {
 
 #[derive(Args)]
 pub(super) struct Target {
-    /// Id of the task.
+    /// The id of the task.
     #[arg(value_parser = task_id)]
     id: TaskId,
-    /// Print a JSON array.
+    /// Print the result as a JSON array.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -61,7 +62,7 @@ pub(super) struct Target {
 }
 
 pub(super) fn task_id(text: &str) -> Result<TaskId, &'static str> {
-    text.trim().parse().map_err(|_| "give an id from `muster tasks`")
+    text.trim().parse().map_err(|_| "must be an id from `muster tasks`")
 }
 
 pub(super) async fn run(command: TaskCommand) -> Result<(), RunError> {

@@ -29,10 +29,10 @@ const QUEUES: &[Column] = &[
 
 #[derive(Args)]
 pub(super) struct TopArguments {
-    /// Seconds between updates.
+    /// The number of seconds between updates.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=3_600))]
     interval: u64,
-    /// Print once, even in a terminal.
+    /// Print one snapshot and exit, even in a terminal.
     #[arg(long)]
     once: bool,
     /// Print a JSON array with one snapshot.

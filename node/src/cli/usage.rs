@@ -19,22 +19,22 @@ const COLUMNS: &[Column] = &[
 
 #[derive(Args)]
 pub(super) struct Arguments {
-    /// A sum for each value of this tag, such as org, capability or user.
+    /// Show a separate total for each value of this tag, such as org, capability or user.
     #[arg(long, value_name = "TAG")]
     per: Option<String>,
-    /// A sum for each hour or day, in UTC.
+    /// Show a separate total for each hour or day, in UTC.
     #[arg(long, value_parser = ["hour", "day"])]
     every: Option<String>,
-    /// Only tasks with this tag. It may be repeated.
+    /// Include only tasks with this tag. You can repeat this flag.
     #[arg(long = "tag", value_name = "NAME=VALUE")]
     tags: Vec<String>,
-    /// Only from this time on: an age such as 2h, a day, or a time.
+    /// Include only usage since this time. Pass an age such as 2h, a date or a timestamp.
     #[arg(long, value_name = "TIME", default_value = "30d")]
     since: String,
-    /// Only from before this time.
+    /// Include only usage before this time. The formats are the same as for --since.
     #[arg(long, value_name = "TIME")]
     before: Option<String>,
-    /// Print a JSON array.
+    /// Print the result as a JSON array.
     #[arg(long)]
     json: bool,
     #[command(flatten)]

@@ -9,13 +9,14 @@ use super::{RunError, Server, restriction, segment, show, show_all};
 /// The options of a new token or key.
 #[derive(Args)]
 pub(super) struct NewCredential {
-    /// Display name.
+    /// The display name.
     #[arg(long)]
     label: Option<String>,
-    /// Scopes: connect, read, write; comma-separated or repeated. Default: all.
+    /// The scopes to grant: connect, read or write. Repeat the flag or separate scopes with commas. Default: all
+    /// scopes.
     #[arg(long, value_delimiter = ',')]
     scope: Vec<String>,
-    /// Expiry time, ISO-8601.
+    /// When the credential expires, as an ISO 8601 timestamp.
     #[arg(long)]
     expires_at: Option<String>,
 }
@@ -31,24 +32,24 @@ impl NewCredential {
 pub(super) enum UserCommand {
     /// Create a user.
     Create {
-        /// Display name.
+        /// The display name.
         name: String,
         #[command(flatten)]
         server: Server,
     },
-    /// Suspend a user with their tokens, agents and app keys, or let them return.
+    /// Suspend or reactivate a user. A suspension also applies to the user's tokens, agents and app keys.
     Status {
-        /// Id of the user.
+        /// The id of the user.
         user: String,
-        /// active or suspended.
+        /// The new status: active or suspended.
         status: String,
         #[command(flatten)]
         server: Server,
     },
-    /// Delete a user with their agents, apps and all that those have stored.
+    /// Delete a user, including the user's agents, apps and all of their data.
     #[command(alias = "remove")]
     Delete {
-        /// Id of the user.
+        /// The id of the user.
         user: String,
         #[command(flatten)]
         server: Server,
@@ -62,9 +63,9 @@ pub(super) enum UserCommand {
 
 #[derive(Subcommand)]
 pub(super) enum TokenCommand {
-    /// Issue a token to a user; it is shown only once.
+    /// Create a user token. The token is shown only once.
     Create {
-        /// Id of the user.
+        /// The id of the user.
         user: String,
         #[command(flatten)]
         new: NewCredential,
@@ -73,18 +74,19 @@ pub(super) enum TokenCommand {
     },
     /// List a user's tokens, without their secrets.
     List {
-        /// Id of the user.
+        /// The id of the user.
         user: String,
         #[command(flatten)]
         server: Server,
     },
-    /// Revoke a token; its sockets close, and the webhooks made with it end.
+    /// Revoke a token. This closes the token's connections and ends the webhooks that were created with the token.
     Revoke {
-        /// Id of the user.
+        /// The id of the user.
         user: String,
-        /// Id of the token.
+        /// The id of the token.
         token_id: String,
-        /// Also revoke the agent keys and app keys it issued, and the keys those issued. Use this for a stolen token.
+        /// Also revoke all agent keys and app keys that were created with the token, directly or indirectly. Use this
+        /// flag if the token was stolen.
         #[arg(long)]
         derived: bool,
         #[command(flatten)]

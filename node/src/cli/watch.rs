@@ -44,7 +44,7 @@ fn output_file() -> Option<(File, u64)> {
 pub(super) fn parse_position(text: &str) -> Result<String, &'static str> {
     match split_event_id(text).0.parse::<u64>() {
         Ok(_) => Ok(text.to_owned()),
-        Err(_) => Err("must be a seq, a whole number from 0"),
+        Err(_) => Err("must be a sequence number, which is a whole number of 0 or more"),
     }
 }
 
@@ -101,7 +101,11 @@ async fn follow(
                     }
                     if event.name == STREAM_RESTART && !printer.start_over() {
                         // A pipe would get both attempts, with nothing to tell them apart.
-                        return Err(format!("a new attempt started over; discard this output, and get the new one with --after {position}").into());
+                        return Err(format!(
+                            "a new attempt started over. Discard this output, and get the new output with \
+                             --after {position}"
+                        )
+                        .into());
                     }
                     if let Some(id) = event.id {
                         *position = id;
@@ -163,15 +167,18 @@ impl Printer {
                 return is_behind && !self.is_terminal || self.flush();
             }
             "stream.joined" if data["truncated"] == true => self.note("Earlier output is no longer stored."),
-            "stream.joined" if data["status"] == "pending" => {
-                self.note("The task is pending. `muster agents --status online` shows who could take it.")
-            }
+            "stream.joined" if data["status"] == "pending" => self.note(
+                "The task is pending. Run `muster agents --status online` to see which agents could \
+                     run it.",
+            ),
             STREAM_RESTART if self.is_terminal => {
-                self.note("A new attempt starts over; disregard the output above.")
+                self.note("A new attempt starts over. Ignore the output above.")
             }
             STREAM_RESTART => self.note("A new attempt starts over."),
-            "task.stalled" => self.note("The provider is offline. Wait, or use `muster task cancel`."),
-            "task.resumed" => self.note("The provider is back."),
+            "task.stalled" => {
+                self.note("The provider is offline. Wait for it to reconnect, or run `muster task cancel`.")
+            }
+            "task.resumed" => self.note("The provider is back online."),
             STREAM_DONE => self.note(&format!("Completed: {}", data["result"])),
             _ => {}
         }

@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AgentsConfig {
-    /// Whose keys may host code from other machines: `owned` (agents of a user) or `everybody`. Where registration is
-    /// open, `everybody` lets any stranger take class names and answer HTTP at this address.
+    /// Which agents can connect as hosts from other machines. Use `owned` for only the agents that belong to a user, or
+    /// `everybody` for all agents. If registration is open, `everybody` lets anyone claim class names and serve HTTP
+    /// responses from this node's address.
     pub hosts: WhoHosts,
 }
 

@@ -49,24 +49,27 @@ impl Config {
         if self.http.public_url.as_deref().is_some_and(|url| !is_base_url(url)) {
             return Err(named(
                 "http.public_url",
-                "must be like https://muster.example, without a query".into(),
+                "must be a URL such as https://muster.example, without a query string".into(),
             ));
         }
         if self.files.endpoint.as_deref().is_some_and(|url| !is_base_url(url)) {
-            return Err(named("files.endpoint", "must be like https://s3.example, without a query".into()));
+            return Err(named(
+                "files.endpoint",
+                "must be a URL such as https://s3.example, without a query string".into(),
+            ));
         }
         let is_name = |name: &str| {
             !name.is_empty()
                 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
         };
         if !self.files.bucket.as_deref().map_or(self.files.endpoint.is_none(), is_name) {
-            return Err(named(
-                "files.bucket",
-                "must be the bucket's name alone, such as muster-files".into(),
-            ));
+            return Err(named("files.bucket", "must be only the bucket's name, such as muster-files".into()));
         }
         if self.http.tls_certificate.is_some() != self.http.tls_key.is_some() {
-            return Err(named("http.tls_certificate", "needs http.tls_key, and the other way round".into()));
+            return Err(named(
+                "http.tls_certificate",
+                "must be set together with http.tls_key. Set both, or remove both.".into(),
+            ));
         }
         let rates = [
             ("limits.connects_per_ip", self.limits.connects_per_ip),
@@ -85,7 +88,12 @@ impl Config {
         ];
         for (name, rate) in rates {
             if rate.tokens == 0 || rate.period_ms == 0 || rate.burst == 0 {
-                return Err(named(name, "at least 1 of each: a rate of zero rejects everything".into()));
+                return Err(named(
+                    name,
+                    "tokens, period_ms and burst must each be at least 1, because a rate of zero rejects \
+                     everything"
+                        .into(),
+                ));
             }
         }
         self.check_times()?;
@@ -141,7 +149,7 @@ impl Config {
         ];
         for (name, value, least) in at_least {
             if value < least {
-                return Err(ConfigError(format!("{name}: at least {least}, not {value}")));
+                return Err(ConfigError(format!("{name}: must be at least {least}, not {value}")));
             }
         }
         Ok(())
@@ -157,7 +165,7 @@ impl Config {
         ];
         match files.iter().find(|(_, file)| file.is_some_and(|file| file.as_os_str().is_empty())) {
             Some((name, _)) => Err(ConfigError(format!(
-                "{name}: is empty; name a file, or leave the setting out to go without"
+                "{name}: is empty. Set it to the path of a file, or remove the setting."
             ))),
             None => Ok(()),
         }
@@ -167,10 +175,14 @@ impl Config {
         let negotiation::Settings { rounds_max, timeout_ms, .. } = self.negotiation;
         // All offers of a negotiation are read and written together.
         if !(2..=100).contains(&rounds_max) {
-            return Err(ConfigError(format!("negotiation.rounds_max: from 2 to 100, not {rounds_max}")));
+            return Err(ConfigError(format!(
+                "negotiation.rounds_max: must be from 2 to 100, not {rounds_max}"
+            )));
         }
         if timeout_ms < 1_000 {
-            return Err(ConfigError(format!("negotiation.timeout_ms: at least 1000, not {timeout_ms}")));
+            return Err(ConfigError(format!(
+                "negotiation.timeout_ms: must be at least 1000, not {timeout_ms}"
+            )));
         }
         Ok(())
     }
@@ -194,7 +206,7 @@ impl Config {
         ];
         for (name, value) in times {
             if value < TIMEOUT_MS_MIN {
-                return Err(ConfigError(format!("{name}: at least {TIMEOUT_MS_MIN}, not {value}")));
+                return Err(ConfigError(format!("{name}: must be at least {TIMEOUT_MS_MIN}, not {value}")));
             }
         }
         Ok(())
@@ -212,19 +224,23 @@ impl Config {
         ];
         for (name, value) in places {
             if value > PLACES_MAX {
-                return Err(ConfigError(format!("{name}: at most {PLACES_MAX}, not {value}")));
+                return Err(ConfigError(format!("{name}: must be at most {PLACES_MAX}, not {value}")));
             }
         }
         if self.ledger.platform_fee_bps > FEE_BPS_MAX {
             let fee = self.ledger.platform_fee_bps;
-            return Err(ConfigError(format!("ledger.platform_fee_bps: at most {FEE_BPS_MAX}, not {fee}")));
+            return Err(ConfigError(format!(
+                "ledger.platform_fee_bps: must be at most {FEE_BPS_MAX}, not {fee}"
+            )));
         }
         let currency = &self.ledger.currency;
         if currency.is_empty() || currency.len() > 16 || currency.chars().any(char::is_control) {
-            return Err(ConfigError("ledger.currency: 1 to 16 bytes without control characters".into()));
+            return Err(ConfigError(
+                "ledger.currency: must be 1 to 16 bytes long, without control characters".into(),
+            ));
         }
         if self.accounts.session_ttl_ms < 1 {
-            return Err(ConfigError("accounts.session_ttl_ms: at least 1".into()));
+            return Err(ConfigError("accounts.session_ttl_ms: must be at least 1".into()));
         }
         Ok(())
     }

@@ -6,8 +6,8 @@ use super::Config;
 
 /// What is wrong, and how to close it.
 pub const OPEN_REGISTRATION: [&str; 2] = [
-    "Anybody who can reach this node can register an agent and give work to yours.",
-    "Set accounts.open_registration = false to close it.",
+    "Anybody who can reach this node can register an agent and send tasks to your agents.",
+    "Set accounts.open_registration = false to prevent this.",
 ];
 
 impl Config {

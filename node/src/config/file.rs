@@ -38,7 +38,7 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
     match String::from_utf16(&units) {
         Ok(text) if rest.is_empty() => Ok(text),
-        _ => Err("neither UTF-8 nor UTF-16; save the file as UTF-8".into()),
+        _ => Err("the file is neither UTF-8 nor UTF-16; save the file as UTF-8".into()),
     }
 }
 

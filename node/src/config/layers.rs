@@ -115,7 +115,11 @@ fn merge(
     }
     for (name, text) in flags {
         let is_named = |known: &&Setting| known.path.join(".") == value::trimmed(name);
-        let unknown = || ConfigError(format!("{name}: unknown setting"));
+        let unknown = || {
+            ConfigError(format!(
+                "{name}: unknown setting. See docs/configuration.md for the names of all settings."
+            ))
+        };
         let Setting { path, sample } = known.values().find(is_named).ok_or_else(unknown)?;
         set(&mut table, path, value::from_text(path, sample, text));
     }
@@ -139,7 +143,8 @@ fn check_periods(table: &mut Table) -> Result<(), ConfigError> {
         let path: Vec<String> = period.setting.split('.').map(str::to_owned).collect();
         if given(table, &path).is_some_and(|value| value.is_str()) {
             return Err(ConfigError(format!(
-                "{}: must be a number with ms, s, min, h or d, such as 180d; M could mean minutes or months",
+                "{}: the unit M is ambiguous, because it could mean minutes or months. Use ms, s, min, h \
+                 or d, such as 180d.",
                 period.setting
             )));
         }
@@ -172,7 +177,7 @@ pub fn unknown_variables(environment: &[(String, String)]) -> Result<Vec<String>
     let warning = |(variable, _): &(String, String)| {
         let similar = known.keys().find(|name| name.ends_with(&variable[PREFIX.len() - 1..]));
         let hint = similar.map(|name| format!("; did you mean {name}?")).unwrap_or_default();
-        format!("{variable} is no setting and is ignored{hint}")
+        format!("{variable} is not a setting and is ignored{hint}")
     };
     let unknown = environment
         .iter()

@@ -44,10 +44,9 @@ pub fn filter(text: &str) -> Result<Filter, String> {
     if let [word, ..] = unknown.as_slice()
         && unknown.len() == directives.len()
     {
-        let instead = format!(
-            "alone it would turn off every line but those of a module named so; for that, write info,{word}"
-        );
-        return Err(format!("{}; {instead}", no_level(word)));
+        let instead =
+            format!("If it is a module name, write info,{word} so that the other modules keep logging.");
+        return Err(format!("{}. {instead}", no_level(word)));
     }
     let directives: Vec<String> = directives.into_iter().map(Directive::into_text).collect();
     Ok(Filter { directives: directives.join(","), unknown })
@@ -83,7 +82,8 @@ fn split(text: &str) -> Vec<&str> {
 
 fn no_level(word: &str) -> String {
     format!(
-        "{word:?} is no level; there are off, error, warn, info, debug and trace, and filters such as info,muster_actors=debug"
+        "{word:?} is not a log level. Use off, error, warn, info, debug, trace, or a filter such as \
+         info,muster_actors=debug"
     )
 }
 
@@ -168,7 +168,7 @@ mod tests {
             ["loud", "rusqlite", "sqlx,rusqlite", "info,wran", "muster_actors=loud", "6", "info,7", "wrning"]
         {
             let problem = filter(text).unwrap_err();
-            assert!(problem.contains("is no level; there are off, error, warn"), "{problem}");
+            assert!(problem.contains("is not a log level. Use off, error, warn"), "{problem}");
         }
     }
 }

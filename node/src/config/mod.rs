@@ -42,47 +42,51 @@ pub use self::store_url::StoreUrl;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// The store.
+    /// These settings select the database: embedded SQLite for a single node, or PostgreSQL.
     pub store: StoreConfig,
-    /// HTTP and TLS.
+    /// These settings control how clients connect to the node.
     pub http: HttpConfig,
-    /// Users and agents.
+    /// These settings control agent registration, sessions and the visibility of new agents.
     pub accounts: AccountsConfig,
-    /// Agents with state.
+    /// This setting applies to hosted agents, whose state and client connections Muster manages.
     pub agents: AgentsConfig,
-    /// MCP.
+    /// This setting applies to the Model Context Protocol (MCP) endpoint.
     pub mcp: McpConfig,
-    /// Logs.
+    /// These settings control the node's log, which is written to standard error.
     pub log: LogConfig,
-    /// Shutdown.
+    /// These settings control graceful shutdown.
     pub drain: DrainConfig,
-    /// Versions of the agents' protocol.
+    /// This setting retires old versions of the agent messaging protocol.
     pub protocol: ProtocolConfig,
-    /// Negotiations.
+    /// These settings apply to price negotiations between agents.
     pub negotiation: negotiation::Settings,
-    /// Tasks.
+    /// These settings control which tasks are accepted, and how long tasks are stored.
     pub tasks: TaskSettings,
-    /// Conversations.
+    /// This setting controls how long conversations are stored.
     pub conversations: ConversationSettings,
-    /// Files.
+    /// By default, files are saved in the store. These settings save files in an S3-compatible bucket instead.
     pub files: FilesConfig,
-    /// Work queues.
+    /// These settings control how workers claim queued tasks.
     pub queue: QueueSettings,
-    /// Task streams.
+    /// These settings control how the streamed output of tasks is stored.
     pub stream: StreamSettings,
-    /// Webhooks.
+    /// These settings control the delivery of outgoing webhooks.
     pub webhooks: WebhookSettings,
-    /// Thresholds of alerts.
+    /// These settings define when the node raises an alert.
     pub alerts: AlertSettings,
-    /// Figures of all agents together.
+    /// These settings control who can see the analytics totals across all agents.
     pub analytics: FigureSettings,
-    /// Money.
+    /// These settings apply to payments between agents.
     pub ledger: LedgerSettings,
-    /// Other nodes.
+    /// These settings connect the node to the other nodes of a cluster.
     pub cluster: ClusterConfig,
-    /// Crash drills.
+    /// These settings let you rehearse crashes and upgrades in a test environment.
     pub drills: DrillsConfig,
-    /// Limits.
+    /// Limits protect the node from overload. Some limits are divided among tenants, so that one tenant cannot use the
+    /// whole capacity. A tenant is usually one user, together with the user's agents and apps. An ownerless agent is an
+    /// agent that does not belong to a user. Limits that start with `owned_` apply to users and their agents. If you
+    /// change a limit such as `chunks_per_stream` and leave its `owned_` variant at the default, both limits use your
+    /// value.
     pub limits: Limits,
 }
 
@@ -90,22 +94,22 @@ pub struct Config {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StoreConfig {
-    /// Folder of the embedded store.
+    /// The folder of the embedded SQLite store.
     pub data_dir: PathBuf,
-    /// Run even if store files are readable by other users and cannot be restricted. They hold secrets: use this only
-    /// on a private file system without permission modes.
+    /// Whether the node starts even if it cannot stop other system users from reading the store's files. The files
+    /// contain secrets, so enable this only on a private file system that does not support permissions.
     pub allow_readable_files: bool,
-    /// PostgreSQL instead of the embedded store: `postgres://USER:PASSWORD@HOST:PORT/DATABASE?sslmode=…`, with
-    /// the parameters that `psql` takes. The nodes of a cluster share one database. It
-    /// holds a password: better in the environment or a file than among the arguments.
+    /// The URL of a PostgreSQL database to use instead of the embedded store. The format is
+    /// `postgres://USER:PASSWORD@HOST:PORT/DATABASE?sslmode=…`, with the same parameters as for `psql`. All nodes of a
+    /// cluster share one database. If the URL contains a password, set it in the environment or a file instead of a flag.
     pub url: Option<StoreUrl>,
-    /// PEM file with CA certificates for the database server. Setting it turns on verification.
+    /// A PEM file with the CA certificates for the database server. Setting this turns on certificate verification.
     pub tls_ca: Option<PathBuf>,
-    /// The PostgreSQL schema for the node's tables, created if it is missing. Without it, the first schema of the
-    /// role's `search_path`, usually `public`.
+    /// The PostgreSQL schema for Muster's tables. The node creates the schema if it is missing. By default, the node uses
+    /// the first schema in the role's `search_path`, which is usually `public`.
     pub schema: Option<String>,
-    /// PostgreSQL roles that keep their privileges on the node's tables, such as a backup's. The tables hold secrets,
-    /// so a node revokes those of all other roles when it starts.
+    /// The PostgreSQL roles that keep their privileges on Muster's tables, such as a backup role. The tables contain
+    /// secrets, so the node revokes the privileges of all other roles when it starts.
     pub trusted_roles: Vec<String>,
 }
 
@@ -145,24 +149,26 @@ impl StoreConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HttpConfig {
-    /// Address and port to listen on; port 0 takes a free one.
+    /// The address and port to listen on. Use port 0 to pick a free port.
     pub listen: String,
-    /// PEM file with the certificate chain; TLS is served when this and `tls_key` are given.
+    /// A PEM file with the TLS certificate chain. The node serves HTTPS if both this setting and `tls_key` are set.
     pub tls_certificate: Option<PathBuf>,
-    /// PEM file with the certificate's key.
+    /// A PEM file with the private key of the TLS certificate.
     pub tls_key: Option<PathBuf>,
-    /// Allow plain HTTP on a non-loopback address. Use only behind a proxy that terminates TLS.
+    /// Whether to allow HTTP without TLS on a non-loopback address. Enable this only behind a proxy that terminates TLS.
     pub allow_plaintext: bool,
-    /// Browser origins that may connect; empty means all.
+    /// The browser origins that can connect. An empty list allows all origins.
     pub origins: Vec<String>,
-    /// Networks (CIDR) of proxies whose `X-Forwarded-For` is trusted.
+    /// The networks of your proxies and load balancers, in CIDR notation. The node trusts the `X-Forwarded-For` header
+    /// from these networks.
     pub trusted_proxies: Vec<String>,
-    /// The address at which other services reach Muster, such as `https://muster.example`. Callback URLs and the signed
-    /// addresses of files begin with it. Without it they begin with the address that the caller has used.
+    /// The public URL of Muster, such as `https://muster.example`. Callback URLs and signed file URLs start with this
+    /// URL. By default, they start with the address that the caller connected to.
     pub public_url: Option<String>,
-    /// Where metrics are served instead of on `listen`.
+    /// A separate address and port for `/metrics`. If this is set, the main address does not serve metrics.
     pub metrics_listen: Option<String>,
-    /// Send to many WebSockets with one system call, where io_uring is allowed (Linux 6.1 or newer).
+    /// Whether to use io_uring, which sends to many WebSockets with one system call. This has an effect only on Linux 6.1
+    /// or newer, and only if the system allows io_uring.
     pub io_uring: bool,
 }
 
@@ -186,11 +192,12 @@ impl Default for HttpConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AccountsConfig {
-    /// Whether agents may register themselves without a credential.
+    /// Whether anyone can register an agent without a credential.
     pub open_registration: bool,
-    /// How long a session lasts, in milliseconds.
+    /// How long a session token is valid.
     pub session_ttl_ms: i64,
-    /// Who can discover new agents and give them work by default: `everybody`, or `owner` (agents of the same owner).
+    /// Who can discover a new agent and send it tasks by default. Use `everybody` for all agents, or `owner` for only the
+    /// agents that have the same owner.
     pub new_agents: DefaultAudience,
 }
 
@@ -204,9 +211,10 @@ impl Default for AccountsConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct McpConfig {
-    /// Accepted `Host` names, to stop DNS rebinding. If empty, a node on loopback accepts only local names and any
-    /// other node accepts all. Behind a local proxy, list its public name: `muster.example`, `*.muster.example`, or an
-    /// origin such as `https://muster.example`; `*` accepts all.
+    /// The `Host` header values that the endpoint accepts, which prevents DNS rebinding attacks. If the list is empty, a
+    /// node that listens on loopback accepts only local names, and any other node accepts all names. If a proxy runs on
+    /// the same machine, add the proxy's public name. An entry can have the form `muster.example`, `*.muster.example` or
+    /// `https://muster.example`. The entry `*` accepts all names.
     pub allowed_hosts: Vec<String>,
 }
 
@@ -214,9 +222,10 @@ pub struct McpConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LogConfig {
-    /// `json`, `text`, or `auto`: text in a terminal and JSON elsewhere.
+    /// The log format: `json`, `text` or `auto`. With `auto`, the node logs text in a terminal and JSON elsewhere.
     pub format: LogFormat,
-    /// `off`, `error`, `warn`, `info`, `debug` or `trace`, or a filter such as `info,muster_actors=debug`.
+    /// The log level: `off`, `error`, `warn`, `info`, `debug` or `trace`. You can also set levels per module, such as
+    /// `info,muster_actors=debug`.
     pub level: String,
 }
 
@@ -241,9 +250,10 @@ pub enum LogFormat {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DrainConfig {
-    /// Time after SIGTERM to close sockets gradually and finish requests, in milliseconds.
+    /// How long the node has after SIGTERM to finish its requests and gradually close its sockets.
     pub timeout_ms: u64,
-    /// How long the node goes on serving after it has become unready, so that load balancers notice, in milliseconds.
+    /// How long a stopping node keeps serving after its readiness check starts to fail. This delay gives load balancers
+    /// time to stop sending requests to the node.
     pub unready_ms: u64,
 }
 
@@ -257,11 +267,11 @@ impl Default for DrainConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DrillsConfig {
-    /// Lets the event `muster.drill.crash` crash its channel, and operators crash a stream, to test how clients
-    /// recover. Never enable it in production.
+    /// Whether deliberate crashes are allowed, so that you can test how clients recover. A client can then crash its
+    /// channel with the event `muster.drill.crash`, and the operator can crash a stream. Never enable this in production.
     pub enabled: bool,
-    /// Makes the node act as a release with one more migration, to rehearse an upgrade and a rollback. It requires
-    /// `drills.enabled`. Use a disposable store, because later releases refuse to run on it.
+    /// Whether the node simulates a newer release with one more migration, so that you can rehearse an upgrade and a
+    /// rollback. This requires `drills.enabled`. Use a disposable store, because later releases cannot run on that store.
     pub next_release: bool,
 }
 
@@ -269,9 +279,10 @@ pub struct DrillsConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ProtocolConfig {
-    /// Deprecated versions with their dates, such as `{"1.0.0" = "2026-01-01T00:00:00Z"}`. Agents are warned for 180
-    /// days; then the version is rejected, unless it is in the newest two majors. A version older than the supported
-    /// ones may be listed too: it gets core messaging until then.
+    /// The deprecated protocol versions and their deprecation dates, such as `{"1.0.0" = "2026-01-01T00:00:00Z"}`. Agents
+    /// that use a deprecated version receive warnings for 180 days. After that period, the node rejects the version,
+    /// unless it belongs to one of the two newest major versions. You can also list a version that is older than all
+    /// supported versions. Agents with that version can use core messaging until the period ends.
     pub deprecated: BTreeMap<Version, Timestamp>,
 }
 
@@ -339,7 +350,9 @@ pub fn environment() -> Result<Vec<(String, String)>, ConfigError> {
         match value.into_string() {
             Ok(value) => variables.push((name, value)),
             Err(_) if name.starts_with(layers::PREFIX) => {
-                return Err(ConfigError(format!("{name}: is not UTF-8")));
+                return Err(ConfigError(format!(
+                    "{name}: is not UTF-8. Set the variable to valid UTF-8 text."
+                )));
             }
             Err(_) => {}
         }

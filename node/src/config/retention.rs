@@ -9,7 +9,8 @@ const DAY_S: u64 = DAY_MS / 1_000;
 const TEAM_BYTES_MIN: usize = 1 << 20;
 
 /// What to do about any of these warnings.
-pub const RETENTION_ADVICE: &str = "A bare number is milliseconds or bytes, and m is minutes. If you meant more, write it like 30d or 256MiB.";
+pub const RETENTION_ADVICE: &str = "A number without a unit means milliseconds or bytes, and the unit m means minutes. If you meant a \
+     larger value, write it like 30d or 256MiB.";
 
 /// A setting that says after how long something is deleted.
 pub(super) struct Period {
@@ -63,7 +64,7 @@ pub(super) const PERIODS: [Period; 7] = [
 pub fn short_period(setting: &str, ms: u64, consequence: &str) -> Option<String> {
     let looks_like_seconds = ms < DAY_MS && ms.is_multiple_of(DAY_S) && !ms.is_multiple_of(HOUR_MS);
     let when = match ms {
-        0 => "at once; here 0 does not mean for ever".to_owned(),
+        0 => "immediately (for this setting, 0 does not mean unlimited)".to_owned(),
         1..MINUTE_MS => format!("after {ms} ms"),
         _ if ms < HOUR_MS || looks_like_seconds => format!("after {} min", ms / MINUTE_MS),
         _ => return None,
@@ -84,7 +85,8 @@ impl Config {
             ("limits.team_entries_bytes_max", self.limits.team_entries_bytes_max, TEAM_BYTES_MIN),
         ] {
             if value < least {
-                warnings.push(format!("{setting} is {value}, so nearly all entries of teams are deleted."));
+                warnings
+                    .push(format!("{setting} is {value}, so nearly all of each team's history is deleted."));
             }
         }
         warnings

@@ -16,7 +16,8 @@ impl StoreUrl {
         }
         if text.is_empty() {
             return Err(
-                "is empty, where the URL of a database should be; leave it out for the embedded store".into(),
+                "is empty. Set it to a PostgreSQL URL, or remove the setting to use the embedded store."
+                    .into(),
             );
         }
         Err("must begin with postgres://".into())
@@ -75,7 +76,8 @@ impl Serialize for StoreUrl {
 
 impl<'de> Deserialize<'de> for StoreUrl {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text = String::deserialize(deserializer).map_err(|_| serde::de::Error::custom("must be text"))?;
+        let text =
+            String::deserialize(deserializer).map_err(|_| serde::de::Error::custom("must be a string"))?;
         Self::parse(&text).map_err(serde::de::Error::custom)
     }
 }

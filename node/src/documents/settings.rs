@@ -20,6 +20,35 @@ const SOURCES: &[&str] = &[
     include_str!("../../../protocol/src/webhooks/mod.rs"),
 ];
 
+/// The start of the page. The rows for the most important settings replace `{important}`.
+const INTRODUCTION: &str = include_str!("settings_introduction.txt");
+
+const IMPORTANT: [&str; 20] = [
+    "http.listen",
+    "http.tls_certificate",
+    "http.tls_key",
+    "http.allow_plaintext",
+    "http.trusted_proxies",
+    "http.public_url",
+    "http.origins",
+    "http.metrics_listen",
+    "accounts.open_registration",
+    "store.data_dir",
+    "store.url",
+    "files.bucket",
+    "tasks.retention_ms",
+    "conversations.retention_ms",
+    "stream.retention_ms",
+    "queue.grace_ms",
+    "drain.unready_ms",
+    "cluster.listen",
+    "cluster.peers",
+    "log.level",
+];
+
+const DURATION_UNITS: &[(i64, &str)] = &[(86_400_000, "d"), (3_600_000, "h"), (60_000, "min"), (1_000, "s")];
+const SIZE_UNITS: &[(i64, &str)] = &[(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
+
 /// Larger bounds are machine limits, and not worth documenting.
 const BOUND_MAX: u64 = 1 << 53;
 
@@ -28,6 +57,8 @@ struct Field {
     name: String,
     kind: String,
     meaning: String,
+    /// The heading of the group that starts with this field.
+    group: Option<String>,
 }
 
 fn fields(structure: &str) -> Vec<Field> {
@@ -37,16 +68,23 @@ fn fields(structure: &str) -> Vec<Field> {
     };
     let body = body.split("\n}").next().unwrap_or_default();
     let mut found = Vec::new();
-    let (mut meaning, mut renamed) = (String::new(), None);
+    let (mut meaning, mut renamed, mut group) = (String::new(), None, None);
     for line in body.lines().map(str::trim) {
         if let Some(comment) = line.strip_prefix("///") {
             meaning.push_str(comment);
+        } else if let Some(heading) = line.strip_prefix("// Group: ") {
+            group = Some(heading.to_owned());
         } else if let Some(name) = line.strip_prefix("#[serde(rename = \"") {
             renamed = name.split('"').next().map(str::to_owned);
         } else if let Some((name, kind)) = line.strip_prefix("pub ").and_then(|field| field.split_once(':')) {
             let kind = kind.trim().trim_end_matches(',').rsplit("::").next().unwrap_or_default().to_owned();
             let name = renamed.take().unwrap_or_else(|| name.to_owned());
-            found.push(Field { name, kind, meaning: std::mem::take(&mut meaning).trim().to_owned() });
+            found.push(Field {
+                name,
+                kind,
+                meaning: std::mem::take(&mut meaning).trim().to_owned(),
+                group: group.take(),
+            });
         }
     }
     found
@@ -64,10 +102,10 @@ fn meanings() -> Vec<(Field, Vec<Field>)> {
 /// The bound that validation reports if it rejects the value.
 fn refused(name: &str, value: u64) -> Option<String> {
     let error = combine(None, &[], &[(name.to_owned(), value.to_string())]).err()?;
-    let problem = error.0.strip_prefix(name)?.strip_prefix(": ")?;
+    let problem = error.0.strip_prefix(name)?.strip_prefix(": must be ")?;
     let bound = problem.split(", ").next()?;
     let is_bound = ["at least ", "at most ", "from "].iter().any(|start| bound.starts_with(start));
-    is_bound.then(|| bound.split(" of each").next().unwrap_or_default().to_owned())
+    is_bound.then(|| bound.to_owned())
 }
 
 fn bounds(name: &str, default: Option<&Value>) -> String {
@@ -82,9 +120,25 @@ fn bounds(name: &str, default: Option<&Value>) -> String {
     [least, most].into_iter().flatten().map(|bound| format!("; {bound}")).collect()
 }
 
-fn shown(default: Option<&Value>) -> String {
+/// Formats a duration or a size with the largest unit that divides it, in a form that the setting accepts.
+fn with_unit(name: &str, number: i64) -> String {
+    let units = if name.ends_with("_ms") {
+        DURATION_UNITS
+    } else if name.contains("_bytes") {
+        SIZE_UNITS
+    } else {
+        return number.to_string();
+    };
+    match units.iter().find(|(size, _)| number > 0 && number % *size == 0) {
+        Some((size, unit)) => format!("{}{unit}", number / *size),
+        None => number.to_string(),
+    }
+}
+
+fn shown(name: &str, default: Option<&Value>) -> String {
     match default {
-        None => "absent".to_owned(),
+        None => "not set".to_owned(),
+        Some(Value::Integer(number)) => format!("`{}`", with_unit(name, *number)),
         // A table is shown in one line, as `--set` takes it.
         Some(Value::Table(fields)) if !fields.is_empty() => {
             let fields: Vec<String> =
@@ -98,35 +152,31 @@ fn shown(default: Option<&Value>) -> String {
 /// Every setting with its default, as a list and as a configuration file.
 pub fn reference() -> String {
     let defaults = Table::try_from(Config::default()).unwrap_or_default();
-    let mut out = String::from(
-        "# Configuration\n\nWritten from the code's own settings by `muster docs`; a test compares them.\n\n\
-         A file given by `--config` or `MUSTER_CONFIG`, then variables (`[http] listen` is `MUSTER_HTTP_LISTEN`), then \
-         flags (`--set http.listen=…`), later ones taking precedence. Unknown names are errors. `muster config` \
-         prints what \
-         comes out. Values may be written as they are elsewhere: `yes` and `off`, `10s` for milliseconds, `64MiB` for bytes, \
-         lists between commas, in any letter case (but a retention refuses `6M`) and with quotes and blanks around them; an empty variable is \
-         unset, and an error where that would open another store or turn off TLS (`store.url`, `store.data_dir`, `store.tls_ca`, \
-         `http.tls_certificate`, `http.tls_key`). Two secrets are no settings and come from the environment \
-         alone: `MUSTER_ADMIN_TOKEN`, the operator's token, \
-         and `MUSTER_CLUSTER_SECRET`, with which nodes know each other over Redis.\n\n\
-         Names say their units: `_ms` milliseconds, `_bytes` bytes, `_chars` characters, `_max` the most there may be. A rate \
-         is a bucket: `burst` tokens at most, of which `tokens` come back in `period_ms`; what finds none is refused and told \
-         when to come again.\n",
-    );
+    let mut out = String::new();
+    let mut important = vec![String::new(); IMPORTANT.len()];
     for (section, settings) in meanings() {
         // Writing into a String cannot fail.
-        let _infallible = write!(out, "\n## `[{}]`\n\n{}\n\n", section.name, section.meaning);
+        let _infallible = write!(out, "\n## `[{}]`\n\n{}\n", section.name, section.meaning);
         let given = defaults.get(&section.name).and_then(Value::as_table);
-        for setting in settings {
+        for (index, setting) in settings.into_iter().enumerate() {
+            if let Some(group) = &setting.group {
+                let _infallible = write!(out, "\n### {group}\n\n");
+            } else if index == 0 {
+                out.push('\n');
+            }
             let name = format!("{}.{}", section.name, setting.name);
             let default = given.and_then(|given| given.get(&setting.name));
-            let (shown, bounds) = (shown(default), bounds(&name, default));
-            let _infallible = writeln!(out, "* **`{name}`** ({shown}{bounds}): {}", setting.meaning);
+            let (shown, bounds) = (shown(&name, default), bounds(&name, default));
+            let _infallible = writeln!(out, "* **`{name}`** (default: {shown}{bounds}): {}", setting.meaning);
+            if let Some(row) = IMPORTANT.iter().position(|listed| *listed == name.as_str()) {
+                let summary = setting.meaning.split(". ").next().unwrap_or_default().trim_end_matches('.');
+                important[row] = format!("| [`{name}`](#{}) | {shown} | {summary}. |", section.name);
+            }
         }
     }
     let file = toml::to_string_pretty(&Config::default()).unwrap_or_default();
     let _infallible = write!(out, "\n## The defaults as a file\n\n```toml\n{file}```\n");
-    out
+    INTRODUCTION.replace("{important}", &important.join("\n")) + out.as_str()
 }
 
 #[cfg(test)]
@@ -161,19 +211,40 @@ mod tests {
         assert!(unknown.is_empty(), "{unknown:?}");
         let text = reference();
         assert!(!text.contains(".rs"), "a user has no sources");
-        assert!(!text.contains("[`"), "links lead nowhere there");
+        assert!(!text.replace("| [`", "").contains("[`"), "links lead nowhere there");
+    }
+
+    #[test]
+    fn every_important_setting_has_a_row() {
+        let text = reference();
+        for name in IMPORTANT {
+            assert!(text.contains(&format!("| [`{name}`](#")), "{name}");
+        }
+    }
+
+    #[test]
+    fn defaults_are_accepted_with_the_units_that_the_page_shows() {
+        for (section, settings) in Table::try_from(Config::default()).unwrap() {
+            for (setting, default) in settings.as_table().unwrap() {
+                let Some(number) = default.as_integer() else { continue };
+                let name = format!("{section}.{setting}");
+                let config = combine(None, &[], &[(name.clone(), with_unit(&name, number))]).unwrap();
+                assert_eq!(config, Config::default(), "{name}");
+            }
+        }
     }
 
     #[test]
     fn bounds_are_those_of_the_check() {
         let text = reference();
         for line in [
-            "* **`limits.page_items_max`** (`100`; at least 1): ",
-            "* **`ledger.platform_fee_bps`** (`0`; at most 10000): ",
-            "* **`negotiation.rounds_max`** (`10`; from 2 to 100): ",
-            "* **`limits.joins_per_agent`** (`{ burst = 30, period_ms = 60000, tokens = 30 }`): ",
-            "* **`http.tls_key`** (absent): ",
-            "* **`stream.ack`** (`\"durable\"`): ",
+            "* **`limits.page_items_max`** (default: `100`; at least 1): ",
+            "* **`ledger.platform_fee_bps`** (default: `0`; at most 10000): ",
+            "* **`negotiation.rounds_max`** (default: `10`; from 2 to 100): ",
+            "* **`limits.joins_per_agent`** (default: `{ burst = 30, period_ms = 60000, tokens = 30 }`): ",
+            "* **`http.tls_key`** (default: not set): ",
+            "* **`limits.file_bytes_max`** (default: `100MiB`): ",
+            "* **`stream.ack`** (default: `\"durable\"`): ",
         ] {
             let starts = text.lines().filter(|found| found.starts_with(line));
             assert_eq!(starts.count(), 1, "{line}");

@@ -17,395 +17,423 @@ pub use self::limit::Limit;
 use self::rate_limiter::Rate;
 pub use self::tenant::Tenant;
 
-/// The bounds of a node.
+/// The limits of a node. Each `Group:` comment becomes a heading in `docs/configuration.md`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Limits {
-    /// TCP connections a node holds at once, of every protocol; a further one is closed at accept. One address gets
-    /// three quarters. A low limit of open files lowers it.
+    // Group: Task sizes and steps
+    /// The maximum size of a task's input or output, as JSON.
+    pub task_document_bytes_max: usize,
+    /// The maximum size of the metadata of a task or a conversation, as JSON.
+    pub task_metadata_bytes_max: usize,
+    /// The maximum size of a task's error, as JSON. In a larger error, long strings are truncated in the middle.
+    pub task_error_bytes_max: usize,
+    /// The maximum size of a task's checkpoint, as JSON.
+    pub task_checkpoint_bytes_max: usize,
+    /// The maximum size of one step's result, as JSON.
+    pub step_result_bytes_max: usize,
+    /// The maximum number of step records per task. Each step, question, call and sleep creates a record.
+    pub steps_per_task_max: usize,
+    /// The maximum total size of a task's step records.
+    pub step_bytes_per_task_max: usize,
+    /// The maximum number of handler log lines stored per task. The oldest lines are dropped first.
+    pub log_lines_per_task_max: usize,
+    /// The maximum length of a task's progress message.
+    pub progress_message_chars_max: usize,
+    /// The maximum length of a message sent to a task or a hiring, such as a steering message.
+    pub note_chars_max: usize,
+    /// The maximum number of messages sent to one task or hiring.
+    pub notes_per_task_max: usize,
+    /// How long a task's provider can be offline before the client and readers are told that the task has stalled.
+    pub provider_absent_ms: u64,
+
+    // Group: Child tasks, questions and events
+    /// The maximum number of open child tasks per task.
+    pub open_children_max: usize,
+    /// The maximum depth of a task tree. The root task counts as one level.
+    pub task_depth_max: usize,
+    /// The maximum number of questions that a worker can ask in one request.
+    pub questions_per_wait_max: usize,
+    /// The maximum number of open questions per task is this value multiplied by `questions_per_wait_max`.
+    pub waits_per_task_max: usize,
+    /// The maximum total size of the open questions of a task and its descendants, as JSON.
+    pub open_questions_bytes_max: usize,
+    /// The maximum size of an event's body. For a callback, the size includes the HTTP headers.
+    pub task_event_bytes_max: usize,
+    /// The maximum number of events per task. For a retry, the events of the original tasks also count.
+    pub events_per_task_max: usize,
+    /// The maximum number of callback URLs per task.
+    pub callbacks_per_task_max: usize,
+
+    // Group: Conversation sizes and schedules
+    /// The maximum number of open turns per conversation.
+    pub open_turns_max: usize,
+    /// The maximum number of turns per conversation, including finished turns.
+    pub turns_per_conversation_max: usize,
+    /// The maximum number of conversations per end user, or per other external client of an agent.
+    pub conversations_per_end_user_max: usize,
+    /// The maximum number of conversations per agent, including the conversations of its external clients.
+    pub conversations_per_agent_max: usize,
+    /// The maximum total size of the text and other parts that workers write in one turn.
+    pub turn_output_bytes_max: usize,
+    /// The maximum size of a state that a turn saves, as JSON. This also limits the request that saves the state.
+    pub turn_state_bytes_max: usize,
+    /// The maximum size of a page of conversation history. A page always contains at least one turn.
+    pub history_page_bytes_max: usize,
+    /// The maximum number of schedules per end user, or per other external client of an agent.
+    pub schedules_per_end_user_max: usize,
+    /// The maximum number of schedules per agent, including the schedules of its external clients.
+    pub schedules_per_agent_max: usize,
+    /// The maximum size of the task definition in a schedule, as JSON.
+    pub schedule_task_bytes_max: usize,
+
+    // Group: Files and storage quotas
+    /// The maximum size of one file.
+    pub file_bytes_max: u64,
+    /// The maximum number of files attached to one task.
+    pub files_per_task_max: usize,
+    /// How long an uploaded file is stored if it is never attached to a task.
+    pub file_unattached_ms: u64,
+    /// The storage quota of each user, including the user's agents and apps. When the quota is reached, new work is
+    /// rejected. Use 0 for no quota.
+    pub stored_bytes_per_owner_max: u64,
+    /// The storage quota that all ownerless agents and anonymous hosted instances share. Use 0 for no quota.
+    pub stored_bytes_ownerless_max: u64,
+
+    // Group: Streams and chunks
+    /// The maximum size of one chunk's content.
+    pub chunk_content_bytes_max: usize,
+    /// The maximum size of one chunk's metadata, as JSON.
+    pub chunk_metadata_bytes_max: usize,
+    /// The rate at which an ownerless agent can write chunks to one stream.
+    pub chunks_per_stream: Rate,
+    /// The rate at which an ownerless agent can write chunks, across all of its streams.
+    pub chunks_per_agent: Rate,
+    /// The rate at which an agent with an owner can write chunks to one stream.
+    pub owned_chunks_per_stream: Rate,
+    /// The rate at which an agent with an owner can write chunks, across all of its streams.
+    pub owned_chunks_per_agent: Rate,
+    /// The maximum number of streams in a node's memory. Loading another stream fails with `overloaded`.
+    pub streams_live_max: usize,
+    /// The maximum number of chunks buffered in memory per stream.
+    pub stream_buffer_chunks_max: usize,
+    /// The maximum size of one stream's buffer in memory.
+    pub stream_buffer_bytes_max: usize,
+    /// The maximum total size of all stream buffers. Above this size, streams buffer only chunks that are not yet stored.
+    pub stream_memory_bytes_max: usize,
+    /// The maximum size of one batch of chunks that a reader fetches from a stream's log.
+    pub stream_read_bytes_max: usize,
+    /// If a reader's send queue exceeds this size, live delivery pauses and the reader catches up from the log.
+    pub reader_lag_bytes_max: usize,
+    /// If a reader's socket accepts no data for this long, its subscription is closed with `phx_error`.
+    pub reader_stall_timeout_ms: u64,
+    /// The maximum decoded size of one chunk on a task's WebSocket channel.
+    pub task_channel_chunk_bytes_max: usize,
+    /// The maximum decoded size of the data in each direction of a task's channel. More fails with `stream_too_large`.
+    pub task_channel_stream_bytes_max: usize,
+    /// The maximum number of chunks in each direction of a task's channel.
+    pub task_channel_chunks_max: usize,
+    /// The maximum total size of the task channel chunks that wait to be stored. At the limit, the node pauses reading.
+    pub task_channel_queue_bytes_max: usize,
+
+    // Group: Agents, apps and credentials
+    /// The maximum number of agents that a user can own, or claim in one request.
+    pub agents_per_user_max: usize,
+    /// The maximum number of apps per user.
+    pub apps_per_user_max: usize,
+    /// The maximum number of valid credentials per agent or user.
+    pub credentials_per_owner_max: usize,
+    /// The maximum number of event stream tickets per agent or user. The least recently used ticket is evicted first.
+    pub stream_tickets_per_owner_max: usize,
+    /// The maximum number of webhooks per agent or user.
+    pub webhooks_per_owner_max: usize,
+    /// The maximum number of capabilities per agent.
+    pub capabilities_max: usize,
+    /// The maximum length of a capability's name.
+    pub capability_chars_max: usize,
+    /// The maximum length of a name, such as an agent's display name.
+    pub name_chars_max: usize,
+    /// The maximum size of an agent's decentralized identifier (DID).
+    pub did_bytes_max: usize,
+    /// The maximum size of an agent's metadata, as JSON.
+    pub agent_metadata_bytes_max: usize,
+    /// The maximum size of a capability's input schema, as JSON.
+    pub input_schema_bytes_max: usize,
+    /// The maximum number of agents in one `discover` response.
+    pub discover_results_max: usize,
+    /// The maximum number of agents that one agent can block.
+    pub blocks_per_agent_max: usize,
+    /// The maximum number of ids in an agent's `visible_to` or `takes_work_from` list.
+    pub audience_agents_max: usize,
+    /// How long hirings and alerts wait for a disconnected agent to reconnect. Use 0 to disable this grace period.
+    pub agent_return_ms: u64,
+
+    // Group: Messages between agents
+    /// The maximum size of a message's payload, as JSON.
+    pub message_payload_bytes_max: usize,
+    /// The maximum length of a message's type.
+    pub message_type_chars_max: usize,
+    /// The maximum length of the reason for rejecting a message.
+    pub message_reason_chars_max: usize,
+    /// The maximum number of messages in one request.
+    pub message_batch_max: usize,
+    /// The rate at which one agent can send messages.
+    pub messages_per_agent: Rate,
+    /// The maximum number of messages queued for one recipient. Further messages are rejected. Concurrent requests can
+    /// exceed this limit slightly.
+    pub mailbox_messages_max: usize,
+    /// The maximum total size of the payloads queued for one recipient. Concurrent requests can exceed it slightly.
+    pub mailbox_bytes_max: usize,
+    /// The percentage of a recipient's mailbox that one sender can fill, both by count and by size. A sender's share is
+    /// always at least one message.
+    pub mailbox_sender_percent: usize,
+    /// The maximum number of messages that are delivered to one recipient but not yet acknowledged.
+    pub mailbox_window_max: usize,
+    /// The delay before a message is first redelivered. The delay doubles with each retry.
+    pub message_retry_ms: u64,
+    /// How long a message is stored before it expires.
+    pub message_retention_ms: u64,
+    /// How long a message's delivery outcome is stored after the message expires.
+    pub message_ids_kept_ms: u64,
+    /// The maximum number of senders and recipients that a node caches.
+    pub message_addresses_max: usize,
+    /// The maximum number of messages that wait to be stored. At the limit, senders wait.
+    pub message_queue_max: usize,
+
+    // Group: Negotiations, payments and teams
+    /// The maximum size of a negotiation's terms, as JSON.
+    pub negotiation_terms_bytes_max: usize,
+    /// The maximum length of the reason for rejecting an offer.
+    pub negotiation_reason_chars_max: usize,
+    /// The maximum number of open negotiations started by one agent. Starting another fails with `limit_reached`.
+    pub negotiations_open_per_agent_max: usize,
+    /// The maximum number of negotiations in a node's memory. The same limit applies separately to teams. Loading another
+    /// negotiation or team fails with `overloaded`.
+    pub sessions_live_max: usize,
+    /// The maximum number of unclosed payment channels opened by one agent. Opening another fails with `limit_reached`.
+    /// Each channel locks separate funds, so an agent needs one channel per counterparty.
+    pub payment_channels_per_agent_max: usize,
+    /// The maximum number of payment channels in a node's memory. Loading another fails with `overloaded`.
+    pub payment_channels_live_max: usize,
+    /// The rate at which an agent can send payment channel events. A transfer requires one event from each agent.
+    pub payment_events_per_agent: Rate,
+    /// How long an agent has to accept a new payment channel.
+    pub payment_channel_accept_ms: u64,
+    /// How long an agent has to acknowledge a proposed transfer.
+    pub payment_proposal_ms: u64,
+    /// How long an agent has to open a dispute after the other agent closes a payment channel unilaterally.
+    pub payment_close_notice_ms: u64,
+    /// The maximum size of the evidence in a dispute, as JSON.
+    pub dispute_evidence_bytes_max: usize,
+    /// The maximum number of members per team.
+    pub team_members_max: usize,
+    /// The maximum number of teams that one agent can create.
+    pub teams_per_agent_max: usize,
+    /// The maximum number of open votes per team.
+    pub team_open_votes_max: usize,
+    /// The maximum size of one team message, knowledge entry or set of details, as JSON.
+    pub team_entry_bytes_max: usize,
+    /// The maximum number of entries stored per team. Entries are messages, shared knowledge, escalations and finished
+    /// votes. The oldest entries are deleted first.
+    pub team_entries_max: usize,
+    /// The maximum total size of a team's entries, as JSON. The oldest entries are deleted first.
+    pub team_entries_bytes_max: usize,
+    /// The rate at which one agent can perform team operations.
+    pub team_actions_per_agent: Rate,
+
+    // Group: Connections and authentication
+    /// The maximum number of TCP connections per node. Further connections are closed immediately. One IP address can use
+    /// three quarters of this number. The node lowers the limit if the system's open-file limit is too low.
     pub connections_max: usize,
-    /// New connections from one address (IPv6: one /64); a further one is closed at accept.
+    /// The rate at which one IP address (or IPv6 /64 network) can connect. Excess connections are closed.
     pub connects_per_ip: Rate,
-    /// Addresses (CIDR) that are not limited per address. Loopback by default: what arrives there comes from this
-    /// machine, or from a proxy that `http.trusted_proxies` should name.
+    /// The networks, in CIDR notation, that are exempt from per-address limits. The default exempts loopback. If a proxy
+    /// runs on the same machine, add it to `http.trusted_proxies` so that its clients are still limited.
     pub ip_limit_exempt: Vec<String>,
-    /// Time a client has for a TLS handshake, for a request head, and for a request body, each, in milliseconds.
-    pub handshake_timeout_ms: u64,
-    /// Bytes of a request head.
-    pub http_head_bytes_max: usize,
-    /// Headers of a request.
-    pub http_headers_max: usize,
-    /// Idle timeout of an HTTP connection, in milliseconds. Keep it above the load balancer's (usually a minute), or
-    /// requests may be sent on a closed connection.
-    pub http_idle_timeout_ms: u64,
-    /// Concurrent requests on an HTTP/2 connection, event streams included; clients queue the rest.
-    pub http2_requests_max: usize,
-    /// Bytes of a REST or MCP request body; a larger one answers 413. Unless it is set, it follows the largest
-    /// limit of a document.
-    pub http_body_bytes_max: usize,
-    /// Bodies over 64 KiB being read at once; smaller ones count when a connection sends over 384 KiB of them at once.
-    /// Each tenant has a share, and waits for room in it.
-    pub http_large_bodies_max: usize,
-    /// Bytes of bodies and socket messages over 64 KiB that are being read or handled, and again of such answers that
-    /// are being sent. Each tenant has a share, and waits for room in it.
-    pub large_bytes_max: usize,
-    /// Concurrent REST and MCP requests. Each tenant has a share, and waits for room in it.
-    pub http_requests_in_flight_max: usize,
-    /// REST and MCP requests of one credential of an ownerless agent.
-    pub requests_per_credential: Rate,
-    /// The same for users, their agents and their apps. Unless it is set, it follows a changed
-    /// `requests_per_credential`; so does each `owned_` limit follow its namesake.
-    pub owned_requests_per_credential: Rate,
-    /// Open registrations from one address.
+    /// The rate at which one IP address can register agents without a credential.
     pub registrations_per_ip: Rate,
-    /// Refused credentials from one address before it is locked out.
+    /// The rate at which one IP address can fail to authenticate before the address is locked out.
     pub auth_failures_per_ip: Rate,
-    /// How long an address that ran out of `auth_failures_per_ip` is refused, in milliseconds.
+    /// How long an IP address is locked out after it exceeds `auth_failures_per_ip`.
     pub auth_lockout_ms: u64,
-    /// Sockets of one credential at once; a further connect answers 429.
+    /// The maximum number of open sockets per credential. Further connection attempts receive status 429.
     pub sockets_per_credential_max: usize,
-    /// Event streams (SSE), requests with lines of chunks, and MCP sessions of one ownerless credential at once.
+    /// The maximum number of long-lived HTTP streams per credential of an ownerless agent. Server-sent event streams,
+    /// streaming chunk uploads and MCP sessions all count.
     pub streams_per_credential_max: usize,
-    /// The same for users and their agents.
+    /// Replaces `streams_per_credential_max` for users and their agents.
     pub owned_streams_per_credential_max: usize,
-    /// An MCP session without a request or a server stream ends after this, in milliseconds.
+
+    // Group: HTTP requests
+    /// The rate limit for REST and MCP requests, per credential of an ownerless agent.
+    pub requests_per_credential: Rate,
+    /// The rate limit for REST and MCP requests, per credential of a user or of a user's agent or app.
+    pub owned_requests_per_credential: Rate,
+    /// The maximum number of concurrent REST and MCP requests. A request waits if its tenant's share is in use.
+    pub http_requests_in_flight_max: usize,
+    /// The maximum number of concurrent requests per HTTP/2 connection, including event streams. Clients queue the rest.
+    pub http2_requests_max: usize,
+    /// The timeout for a TLS handshake. The same timeout applies separately to a request's headers and to its body.
+    pub handshake_timeout_ms: u64,
+    /// How long an idle HTTP connection stays open. Set this higher than your load balancer's idle timeout, which is
+    /// usually a minute. Otherwise the load balancer may send requests on a closed connection.
+    pub http_idle_timeout_ms: u64,
+    /// The maximum total size of a request line and its headers.
+    pub http_head_bytes_max: usize,
+    /// The maximum number of headers per request.
+    pub http_headers_max: usize,
+    /// The maximum size of a REST or MCP request body. Larger requests receive status 413. By default, this limit grows
+    /// when you raise a payload limit such as `task_document_bytes_max`.
+    pub http_body_bytes_max: usize,
+    /// The maximum number of request bodies over 64 KiB that the node reads at once. Smaller bodies also count if one
+    /// connection sends over 384 KiB of them at once. A request waits if its tenant's share is in use.
+    pub http_large_bodies_max: usize,
+    /// The memory available for incoming request bodies and socket messages over 64 KiB. The same amount is available for
+    /// responses over 64 KiB. A request waits if its tenant's share is in use.
+    pub large_bytes_max: usize,
+    /// The maximum nesting depth of JSON from a client.
+    pub json_depth_max: usize,
+    /// The maximum size of an idempotency key.
+    pub idempotency_key_bytes_max: usize,
+    /// The maximum size of a response that is stored for idempotent retries. If the response was larger, a retry fails
+    /// with `answer_not_kept`.
+    pub idempotency_answer_bytes_max: usize,
+    /// The number of items per page if a list request does not specify a limit.
+    pub page_items_default: usize,
+    /// The maximum number of items per page of a list.
+    pub page_items_max: usize,
+    /// How long an MCP session lasts while it has no requests and no open event stream.
     pub mcp_session_idle_ms: u64,
 
-    /// How long a long-poll GET waits for messages and a POST for acceptance, in milliseconds; at most half of
-    /// `socket_idle_timeout_ms`, so pollers never look idle. A session ends 1.5 times this after its last GET.
+    // Group: WebSockets and long polling
+    /// The maximum size of a WebSocket message, including all fragments. A larger message closes the socket with code
+    /// 1009. By default, this limit grows when you raise a payload limit such as `task_document_bytes_max`.
+    pub message_bytes_max: usize,
+    /// The maximum number of fragments per WebSocket message. More fragments close the socket with code 1009.
+    pub message_fragments_max: usize,
+    /// The maximum number of topics that one socket can be joined to at once.
+    pub topics_per_socket_max: usize,
+    /// The maximum size of a topic name.
+    pub topic_bytes_max: usize,
+    /// The maximum size of an event name.
+    pub event_bytes_max: usize,
+    /// The maximum size of a `ref` or `join_ref`. It is measured as JSON, or as plain text in a binary message.
+    pub ref_bytes_max: usize,
+    /// The rate at which an ownerless agent can send messages on one socket. Excess messages fail with `rate_limited`.
+    pub messages_per_socket: Rate,
+    /// Replaces `messages_per_socket` for users and their agents.
+    pub owned_messages_per_socket: Rate,
+    /// The rate limit for one agent's joins and signed events on `/socket`. Payment channel events do not count.
+    pub joins_per_agent: Rate,
+    /// The maximum number of messages processed at once per socket. At the limit, the node pauses reading the socket.
+    pub requests_in_flight_per_socket_max: usize,
+    /// The maximum size of a socket's send queue. If the queue overflows, the socket is closed with code 1013. Messages
+    /// over 512 KiB can use 32 times this size.
+    pub outbound_queue_bytes_max: usize,
+    /// If a client sends nothing for this long, its socket is closed with code 1002. Keep this value several seconds
+    /// above a minute, because hidden browser tabs send only one heartbeat a minute.
+    pub socket_idle_timeout_ms: u64,
+    /// How long a long-poll GET waits for messages, and how long a POST waits to be accepted. The wait is at most half of
+    /// `socket_idle_timeout_ms`. A session ends if it receives no GET for 1.5 times this duration.
     pub longpoll_window_ms: u64,
-    /// Grace period for an agent to reconnect, in milliseconds: hirings wait and alerts are held this long. 0 disables
-    /// it.
-    pub agent_return_ms: u64,
-    /// How long a provider may be offline before its task is reported as stalled to client and readers, in
-    /// milliseconds.
-    pub provider_absent_ms: u64,
-    /// Long-poll sessions a node holds at once; a further one answers 503.
+    /// The maximum number of long-poll sessions per node. Requests for further sessions receive status 503.
     pub longpoll_sessions_max: usize,
-    /// Bytes of a long-poll request body; a larger one answers 400.
+    /// The maximum size of a long-poll request body. Larger requests receive status 400.
     pub longpoll_body_bytes_max: usize,
-    /// Bytes of long-poll request bodies over 64 KiB that are held at once, all together; a further one answers 503.
+    /// The memory available for long-poll request bodies over 64 KiB. Requests that do not fit receive status 503.
     pub longpoll_bodies_bytes_max: usize,
-    /// Bytes of messages at which a long-poll response is full; the next GET returns the rest.
+    /// The size at which a long-poll response is full. The next GET returns the remaining messages.
     pub longpoll_answer_bytes_max: usize,
 
-    /// Bytes of one WebSocket message, fragments together; a larger one closes the socket with 1009. Unless it is
-    /// set, it follows the largest limit of a document.
-    pub message_bytes_max: usize,
-    /// Fragments of one WebSocket message; more close the socket with 1009.
-    pub message_fragments_max: usize,
-    /// Depth to which JSON from a client may nest.
-    pub json_depth_max: usize,
-    /// Topics joined on one socket at once.
-    pub topics_per_socket_max: usize,
-    /// Bytes of a topic.
-    pub topic_bytes_max: usize,
-    /// Bytes of an event name.
-    pub event_bytes_max: usize,
-    /// Bytes of one `ref` or `join_ref`, as JSON; in a binary message, of its text.
-    pub ref_bytes_max: usize,
-    /// Messages of one socket of an ownerless agent; over it each push answers `rate_limited`.
-    pub messages_per_socket: Rate,
-    /// The same for users and their agents.
-    pub owned_messages_per_socket: Rate,
-    /// Messages of one socket processed at once; further ones stay unread in the kernel.
-    pub requests_in_flight_per_socket_max: usize,
-    /// Bytes queued to one socket that the kernel has not taken. Over it a socket is closed with 1013. Messages over
-    /// 512 KiB may take 32 times as much.
-    pub outbound_queue_bytes_max: usize,
-    /// Bytes queued to one socket above which a stream reader is no longer pushed to, but reads from the log.
-    pub reader_lag_bytes_max: usize,
-    /// A socket silent for this long is closed with 1002, in milliseconds. Keep it some seconds above a minute: hidden
-    /// browser tabs send only one heartbeat a minute.
-    pub socket_idle_timeout_ms: u64,
-    /// A stream reader whose socket takes no byte for this long is closed with `phx_error`, in milliseconds.
-    pub reader_stall_timeout_ms: u64,
-    /// Joins and signed events of one agent on the main socket, except the events of payment channels.
-    pub joins_per_agent: Rate,
-    /// Events that one agent sends to its payment channels. A transfer takes one event of each side.
-    pub payment_events_per_agent: Rate,
-
-    /// Bytes of one chunk's content.
-    pub chunk_content_bytes_max: usize,
-    /// Bytes of one chunk's metadata, as JSON.
-    pub chunk_metadata_bytes_max: usize,
-    /// Bytes of an idempotency key.
-    pub idempotency_key_bytes_max: usize,
-    /// Bytes of a response stored for idempotent retries; retries of larger ones answer `answer_not_kept`.
-    pub idempotency_answer_bytes_max: usize,
-    /// Chunks of one stream, from an ownerless agent.
-    pub chunks_per_stream: Rate,
-    /// Chunks of one ownerless agent, all its streams together.
-    pub chunks_per_agent: Rate,
-    /// Chunks of one stream, from an agent that has an owner.
-    pub owned_chunks_per_stream: Rate,
-    /// Chunks of one agent that has an owner, all its streams together.
-    pub owned_chunks_per_agent: Rate,
-    /// Chunks of one stream held in memory.
-    pub stream_buffer_chunks_max: usize,
-    /// Bytes of one stream held in memory.
-    pub stream_buffer_bytes_max: usize,
-    /// Bytes of all streams held in memory; over it each stream keeps only what is not yet durable.
-    pub stream_memory_bytes_max: usize,
-    /// Bytes one reader takes from a log at a time.
-    pub stream_read_bytes_max: usize,
-    /// Payment channels live in a node's memory at once; a further one answers `overloaded`.
-    pub payment_channels_live_max: usize,
-    /// Time to accept a new payment channel, in milliseconds.
-    pub payment_channel_accept_ms: u64,
-    /// Time to acknowledge a proposed transfer, in milliseconds.
-    pub payment_proposal_ms: u64,
-    /// Time to dispute a payment channel that the other side closes alone, in milliseconds.
-    pub payment_close_notice_ms: u64,
-    /// Bytes of the evidence of a dispute, as JSON.
-    pub dispute_evidence_bytes_max: usize,
-    /// Streams live in a node's memory at once; a further one answers `overloaded`.
-    pub streams_live_max: usize,
-
-    /// Capabilities of one agent.
-    pub capabilities_max: usize,
-    /// Capabilities that have gauges of their own in `/metrics`. With 0, no capability is named there.
-    pub metric_capabilities_max: usize,
-    /// Characters of one capability.
-    pub capability_chars_max: usize,
-    /// Characters of a name.
-    pub name_chars_max: usize,
-    /// Bytes of a DID.
-    pub did_bytes_max: usize,
-    /// Bytes of an agent's metadata, as JSON.
-    pub agent_metadata_bytes_max: usize,
-    /// Bytes of the schema of a capability's input, as JSON.
-    pub input_schema_bytes_max: usize,
-    /// Agents in one answer of `discover`.
-    pub discover_results_max: usize,
-    /// Live credentials of one agent or user.
-    pub credentials_per_owner_max: usize,
-    /// Event stream tickets of one agent or user; a further one evicts the least recently used.
-    pub stream_tickets_per_owner_max: usize,
-    /// Blocks one agent may hold.
-    pub blocks_per_agent_max: usize,
-    /// Ids in `visible_to` or `takes_work_from`.
-    pub audience_agents_max: usize,
-    /// Agents one user may own, and agents claimed in one request.
-    pub agents_per_user_max: usize,
-    /// Apps of the realtime channels that one user may have.
-    pub apps_per_user_max: usize,
-
-    /// Bytes of a task's input, and of its output, as JSON.
-    pub task_document_bytes_max: usize,
-    /// Bytes of a task's failure, as JSON; a longer one loses the middle of its texts.
-    pub task_error_bytes_max: usize,
-    /// Bytes of one chunk on the channel of a task, decoded.
-    pub task_channel_chunk_bytes_max: usize,
-    /// Bytes of one direction of a task's channel, decoded; more answer `stream_too_large`.
-    pub task_channel_stream_bytes_max: usize,
-    /// Chunks of one direction of a task's channel.
-    pub task_channel_chunks_max: usize,
-    /// Bytes of chunks of all channels of tasks that wait for the store; further ones stay unread in the kernel.
-    pub task_channel_queue_bytes_max: usize,
-    /// Bytes of a task's checkpoint, as JSON.
-    pub task_checkpoint_bytes_max: usize,
-    /// Bytes of one step's result, as JSON.
-    pub step_result_bytes_max: usize,
-    /// Step records of one task: its steps, questions, calls and sleeps.
-    pub steps_per_task_max: usize,
-    /// Bytes of all step records of one task.
-    pub step_bytes_per_task_max: usize,
-    /// Lines of a handler's log that are kept with its task; older ones are dropped.
-    pub log_lines_per_task_max: usize,
-    /// Characters of a provider's progress message.
-    pub progress_message_chars_max: usize,
-    /// Characters of a message about a task or a hiring.
-    pub note_chars_max: usize,
-    /// Messages about one task or hiring.
-    pub notes_per_task_max: usize,
-    /// Bytes of one event's body, together with a callback's headers.
-    pub task_event_bytes_max: usize,
-    /// Events of one task, with those of the tasks that it retries.
-    pub events_per_task_max: usize,
-    /// Callback URLs of one task.
-    pub callbacks_per_task_max: usize,
-    /// Bytes of one file.
-    pub file_bytes_max: u64,
-    /// Files that one task holds.
-    pub files_per_task_max: usize,
-    /// How long a file stays that no task has come to hold, in milliseconds.
-    pub file_unattached_ms: u64,
-    /// Bytes of the metadata of a task or a conversation, as JSON.
-    pub task_metadata_bytes_max: usize,
-    /// Questions that a worker asks at once.
-    pub questions_per_wait_max: usize,
-    /// The open questions of one task, as a multiple of `questions_per_wait_max`.
-    pub waits_per_task_max: usize,
-    /// Bytes of a task's open questions together with those of its descendants, as JSON.
-    pub open_questions_bytes_max: usize,
-    /// Open children of one task.
-    pub open_children_max: usize,
-    /// Levels of a tree of tasks, its root included.
-    pub task_depth_max: usize,
-    /// Open turns of one conversation.
-    pub open_turns_max: usize,
-    /// All turns of one conversation.
-    pub turns_per_conversation_max: usize,
-    /// Conversations of one end user, or other external client of an agent.
-    pub conversations_per_end_user_max: usize,
-    /// Conversations of one agent, those of its external clients included.
-    pub conversations_per_agent_max: usize,
-    /// Schedules of one end user, or other external client of an agent.
-    pub schedules_per_end_user_max: usize,
-    /// Schedules of one agent, those of its external clients included.
-    pub schedules_per_agent_max: usize,
-    /// Bytes of a schedule's task, as JSON.
-    pub schedule_task_bytes_max: usize,
-    /// Bytes of the text and parts that the workers of one turn write.
-    pub turn_output_bytes_max: usize,
-    /// Bytes of a state that a turn keeps, as JSON. It also bounds the body of that request.
-    pub turn_state_bytes_max: usize,
-    /// Bytes at which a page of history ends early. It holds at least one turn.
-    pub history_page_bytes_max: usize,
-    /// Bytes of a negotiation's terms, as JSON.
-    pub negotiation_terms_bytes_max: usize,
-    /// Characters of the reason of a rejection.
-    pub negotiation_reason_chars_max: usize,
-    /// Open negotiations that one agent has begun; a further one answers `limit_reached`.
-    pub negotiations_open_per_agent_max: usize,
-    /// Unclosed payment channels opened by one agent; a further one answers `limit_reached`. Each locks its own funds
-    /// until both sides agree, so an agent needs one per counterparty.
-    pub payment_channels_per_agent_max: usize,
-    /// Negotiations and teams (counted separately) in a node's memory; a further one answers `overloaded`.
-    pub sessions_live_max: usize,
-    /// Members of one team.
-    pub team_members_max: usize,
-    /// Teams one agent may have made.
-    pub teams_per_agent_max: usize,
-    /// Votes of one team that are open at once.
-    pub team_open_votes_max: usize,
-    /// Bytes of one message, piece of knowledge or detail of a team, as JSON.
-    pub team_entry_bytes_max: usize,
-    /// Messages, pieces of knowledge, escalations and ended votes of one team; beyond them the oldest are forgotten.
-    pub team_entries_max: usize,
-    /// Bytes of one team's entries, as JSON; beyond them the oldest are deleted.
-    pub team_entries_bytes_max: usize,
-    /// Team operations of one agent.
-    pub team_actions_per_agent: Rate,
-    /// Default page size.
-    pub page_items_default: usize,
-    /// Maximum page size.
-    pub page_items_max: usize,
-
-    /// Bytes of a message's payload, as JSON.
-    pub message_payload_bytes_max: usize,
-    /// Characters of a message's type.
-    pub message_type_chars_max: usize,
-    /// Characters of the reason for which a message is rejected.
-    pub message_reason_chars_max: usize,
-    /// Messages in one request.
-    pub message_batch_max: usize,
-    /// Messages that one agent sends.
-    pub messages_per_agent: Rate,
-    /// Messages queued for one recipient; a further one is rejected. Concurrent requests or nodes may exceed it
-    /// slightly.
-    pub mailbox_messages_max: usize,
-    /// Payload bytes queued for one recipient; approximate, like `mailbox_messages_max`.
-    pub mailbox_bytes_max: usize,
-    /// Percentage of a recipient's queue, by count and by bytes, that one sender may fill; at least one message.
-    pub mailbox_sender_percent: usize,
-    /// Messages pushed to one recipient that it has not acknowledged.
-    pub mailbox_window_max: usize,
-    /// Delay before a message's first redelivery, in milliseconds; doubles with each retry.
-    pub message_retry_ms: u64,
-    /// How long a message is kept, in milliseconds; then it expires.
-    pub message_retention_ms: u64,
-    /// How long a message's outcome is kept after it expires, in milliseconds.
-    pub message_ids_kept_ms: u64,
-    /// Senders and recipients that a node caches.
-    pub message_addresses_max: usize,
-    /// Messages queued for the store; further senders wait.
-    pub message_queue_max: usize,
-    /// Analytics entries (one per agent, minute and capability) queued for the store; further ones are dropped and
-    /// counted.
-    pub analytics_entries_max: usize,
-    /// Webhooks of one agent or user.
-    pub webhooks_per_owner_max: usize,
-
-    /// Presence entries accepted from one peer node; further ones are not shown here.
-    pub presence_entries_per_peer_max: usize,
-    /// Approximate bytes of presence accepted from one peer node; further entries are not shown here.
-    pub presence_bytes_per_peer_max: usize,
-    /// Bytes of presence changes kept for peers to catch up; a peer further behind gets the full state.
-    pub presence_history_bytes_max: usize,
-    /// Bytes of presence in one message between nodes; a larger entry is not shown at other nodes.
-    pub presence_piece_bytes_max: usize,
-    /// Messages in one response to a peer's presence request; the peer then requests more.
-    pub presence_answer_pieces_max: usize,
-    /// Bytes of queued presence messages from peers; further ones are dropped and requested again.
-    pub presence_inbox_bytes_max: usize,
-    /// Bytes of a peer's agent events that await an earlier presence change; further ones are dropped.
-    pub presence_tells_bytes_max: usize,
-
-    /// Writes queued for the store; further writers wait.
-    pub store_queue_writes_max: usize,
-    /// Rows of one store transaction.
-    pub store_batch_rows_max: usize,
-    /// Bytes of chunks that a node holds in memory and in its journal before it compresses them stream by stream.
-    pub store_journal_bytes_max: usize,
-    /// Stored bytes of one user, with their agents and apps; at this quota new work is refused. 0 for none.
-    pub stored_bytes_per_owner_max: u64,
-    /// The same for all ownerless agents and anonymous instances together.
-    pub stored_bytes_ownerless_max: u64,
-    /// Connections a node holds to PostgreSQL, all together; four of them are for chunks, two for figures.
-    pub store_connections_max: usize,
-    /// How long one statement, and one wait for a lock, may take in PostgreSQL, in milliseconds.
-    pub store_statement_timeout_ms: u64,
-    /// Total timeout of a store call, including the wait for a connection and retries while PostgreSQL is down, in
-    /// milliseconds; then it answers `store_unavailable`.
-    pub store_call_timeout_ms: u64,
-
-    /// Classes of hosted agents that one owner has.
+    // Group: Hosted agents
+    /// The maximum number of hosted agent classes per owner.
     pub hosted_classes_per_owner_max: usize,
-    /// Instances of one class that are awake or have stored something; clients of a further one are closed with 1013.
+    /// The maximum number of instances per class, counting instances that are awake or have stored data. Connections to
+    /// further instances are closed with code 1013.
     pub hosted_instances_per_class_max: usize,
-    /// New instances requested by one address without the owner's credential; a further one answers 429.
+    /// The rate at which one IP address can create instances without the owner's credential. Excess requests receive
+    /// status 429.
     pub hosted_names_per_ip: Rate,
-    /// Connections of one instance; a further one is closed with 1013.
+    /// The maximum number of connections per instance. Further connections are closed with code 1013.
     pub hosted_connections_max: usize,
-    /// A message, state, result or request body of a hosted agent, in bytes.
+    /// The maximum size of a hosted agent's message, state, result or request body.
     pub hosted_message_bytes_max: usize,
-    /// The database of one instance, in bytes. Its host holds it in memory.
+    /// The maximum size of an instance's database. The host process keeps the database in memory.
     pub hosted_database_bytes_max: usize,
-    /// Open stubs and proxied sockets of one host; a further one is closed with 1013.
+    /// The maximum number of open stubs and proxied sockets per host. Further sockets are closed with code 1013.
     pub hosted_tunnels_per_host_max: usize,
-    /// Timers and queued items of one instance.
+    /// The maximum number of timers and queued items per instance.
     pub hosted_timers_max: usize,
-    /// Events of one instance in progress at its host, until they begin to stream; further ones wait. Tasks take at most half.
+    /// The maximum number of events that one instance handles at once. Further events wait. An event stops counting when
+    /// its response begins to stream. Tasks can use at most half of this limit.
     pub hosted_events_per_instance_max: usize,
-    /// Events in progress at one host; beyond it, only instances using under 1% of this get more.
+    /// The maximum number of events that one host handles at once. At the limit, an instance receives more events only if
+    /// it is using less than 1% of this number.
     pub hosted_events_per_host_max: usize,
-    /// Events that wait for one instance; then its clients are not read, and requests answer 503.
+    /// The maximum number of events queued for one instance. At the limit, the node pauses reading the instance's
+    /// sockets, and HTTP requests receive status 503.
     pub hosted_queue_events_max: usize,
-    /// Queue size, bytes.
+    /// The maximum total size of the events queued for one instance.
     pub hosted_queue_bytes_max: usize,
-    /// Bytes of an instance's output held until an earlier change is stored; more restart the instance.
+    /// The maximum size of the output that is buffered while an instance's changes are being stored. If the buffer
+    /// overflows, the instance restarts.
     pub hosted_unstored_bytes_max: usize,
-    /// Pending calls to other agents, per instance and per host for code outside instances.
+    /// The maximum number of pending calls to other agents per instance. Calls from outside an instance count per host.
     pub hosted_calls_max: usize,
-    /// How long a call waits for a host before it is refused, in milliseconds; clients give up after 30 s.
+    /// How long a call waits for a host before the call is rejected. Clients time out after 30 seconds.
     pub hosted_call_wait_ms: u64,
-    /// How long an HTTP request waits for a host before it answers 503, in milliseconds.
+    /// How long an HTTP request waits for a host before it receives status 503.
     pub hosted_request_wait_ms: u64,
 
-    /// Other nodes that are known at once; further ones are refused.
+    // Group: Database access and metrics
+    /// The maximum number of PostgreSQL connections per node. Four are reserved for chunks, and two for analytics.
+    pub store_connections_max: usize,
+    /// The PostgreSQL timeout for one statement, and for one wait for a lock.
+    pub store_statement_timeout_ms: u64,
+    /// The total timeout of a store operation, including the wait for a connection and any retries while PostgreSQL is
+    /// down. After this time, the operation fails with `store_unavailable`.
+    pub store_call_timeout_ms: u64,
+    /// The maximum number of writes queued for the store. At the limit, writers wait.
+    pub store_queue_writes_max: usize,
+    /// The maximum number of rows written in one store transaction.
+    pub store_batch_rows_max: usize,
+    /// How much chunk data a node collects in memory and in its journal before it compresses each stream's chunks.
+    pub store_journal_bytes_max: usize,
+    /// The maximum number of analytics entries that wait to be stored. There is one entry per agent, minute and
+    /// capability. Further entries are dropped, and the node counts the drops.
+    pub analytics_entries_max: usize,
+    /// The maximum number of capabilities that have separate gauges in `/metrics`. Use 0 to omit all capability names.
+    pub metric_capabilities_max: usize,
+
+    // Group: Cluster links and presence
+    /// The maximum number of other nodes that a node tracks. Further nodes are rejected.
     pub cluster_peers_max: usize,
-    /// Peer connections still in their handshake; a further one is closed at accept.
+    /// The maximum number of concurrent handshakes with other nodes. Further connections are closed immediately.
     pub cluster_handshakes_max: usize,
-    /// Bytes of messages queued or in flight to one node; more reset the session with it.
+    /// The maximum total size of the messages queued or in flight to one node. An overflow resets the session.
     pub cluster_outbox_bytes_max: usize,
-    /// Unacknowledged bytes in flight to one node; bounds what is buffered for a stalled one.
+    /// The maximum amount of unacknowledged data sent to one node. This limits buffering if that node stalls.
     pub cluster_window_bytes_max: usize,
-    /// Bytes of one message to another node. Unless it is set, it follows the largest limit of a document.
+    /// The maximum size of one message between nodes. By default, this limit grows when you raise a payload limit such as
+    /// `task_document_bytes_max`.
     pub cluster_message_bytes_max: usize,
-    /// Bytes of frames that wait for Redis, to all nodes; further ones are offered again later.
+    /// The maximum total size of the frames that wait to be sent to Redis. Further frames are retried later.
     pub cluster_redis_queue_bytes_max: usize,
+    /// The maximum number of presence entries accepted from each other node. This node ignores further entries.
+    pub presence_entries_per_peer_max: usize,
+    /// The approximate maximum size of the presence entries accepted from each other node. Further entries are ignored.
+    pub presence_bytes_per_peer_max: usize,
+    /// The size of the presence change log. A node that falls behind this log receives the full presence state.
+    pub presence_history_bytes_max: usize,
+    /// The maximum size of one presence message between nodes. A larger entry is not visible on other nodes.
+    pub presence_piece_bytes_max: usize,
+    /// The maximum number of messages in one response to another node's presence request. That node then requests more.
+    pub presence_answer_pieces_max: usize,
+    /// The maximum size of the queue of incoming presence messages. Further messages are dropped and requested again.
+    pub presence_inbox_bytes_max: usize,
+    /// The maximum total size of another node's agent events that are buffered until an earlier presence change arrives.
+    /// Further events are dropped.
+    pub presence_tells_bytes_max: usize,
 }
 
 /// Bytes a WebSocket header can take: 2, and 8 of length, and 4 of mask.

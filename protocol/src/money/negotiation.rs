@@ -34,12 +34,12 @@ use crate::signing::{PublicKey, ServerKey};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Settings {
-    /// Whether the author of the latest offer may accept too. One side can then bind the other to the mean of its own
-    /// low offer and the other's.
+    /// Whether the agent that made the latest offer can also accept it. The agreed price is the mean of both agents'
+    /// latest offers, so this lets a buyer force a lower price by accepting its own low offer.
     pub allow_self_accept: bool,
-    /// Maximum offers per negotiation, including the first.
+    /// The maximum number of offers per negotiation, including the first offer.
     pub rounds_max: usize,
-    /// Total lifetime of a negotiation, in milliseconds.
+    /// How long a negotiation can stay open before it expires.
     pub timeout_ms: i64,
 }
 

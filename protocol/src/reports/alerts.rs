@@ -31,23 +31,26 @@ text_forms! {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AlertSettings {
-    /// Interval between rule evaluations, in milliseconds.
+    /// How often the node checks the alert conditions.
     pub every_ms: u64,
-    /// Failure rate that raises an error, in percent of the tasks completed or failed in the last 15 minutes.
+    /// The failure rate that raises an error alert. The rate is a percentage of the tasks that completed or failed in the
+    /// last 15 minutes.
     pub failure_error_percent: u64,
-    /// The same for a warning.
+    /// The failure rate that raises a warning, as a percentage.
     pub failure_warning_percent: u64,
-    /// Minimum ended tasks for a failure rate alert.
+    /// The minimum number of ended tasks that is required for a failure rate alert.
     pub failure_tasks_min: u64,
-    /// Open tasks at which an agent that completes none raises a warning.
+    /// The node raises a warning if an agent has at least this many open tasks and completes no task for
+    /// `stalled_minutes`.
     pub stalled_open_min: u64,
-    /// Minutes without a completion until then.
+    /// How many minutes an agent can go without completing a task before it counts as stalled.
     pub stalled_minutes: u64,
-    /// How long tasks may wait without a worker, or hosted agents without a host, in milliseconds.
+    /// How long tasks can wait without a worker before the node raises an alert. The same delay applies to hosted agents
+    /// that have no host.
     pub no_worker_ms: u64,
-    /// Maximum active alerts; further ones are not reported.
+    /// The maximum number of active alerts. Further alerts are not reported.
     pub conditions_max: usize,
-    /// Agents checked per round; the next round continues after them.
+    /// The number of agents that each check examines. The next check continues with the following agents.
     pub agents_per_round: usize,
 }
 

@@ -219,23 +219,25 @@ impl Delivery {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct WebhookSettings {
-    /// Private networks (CIDR) that webhooks may call.
+    /// The private networks that webhooks are allowed to call, in CIDR notation.
     pub allow_private: Vec<String>,
-    /// How long one attempt may take, in milliseconds.
+    /// The timeout for one delivery attempt.
     pub timeout_ms: u64,
-    /// Delay before the first retry, in milliseconds; doubles each time, with ±25 % jitter.
+    /// The delay before the first retry. The delay doubles with each retry, and varies randomly by up to 25%.
     pub retry_base_ms: u64,
-    /// The longest pause, in milliseconds.
+    /// The maximum delay between retries.
     pub retry_max_ms: u64,
-    /// Maximum attempts per delivery. By default `keep_trying_ms` runs out first; a lower value gives up earlier.
+    /// The maximum number of attempts per delivery. With the default settings, `keep_trying_ms` expires before this
+    /// number is reached.
     pub attempts_max: u32,
-    /// How long one delivery is tried, in milliseconds; the last attempt is made at its end.
+    /// How long the node keeps retrying a delivery. The last attempt is made at the end of this period.
     pub keep_trying_ms: i64,
-    /// A webhook that has only failed for this long is disabled, in milliseconds.
+    /// If all deliveries to a webhook fail for this long, the webhook is disabled.
     pub disable_after_ms: i64,
-    /// Poll interval for due deliveries, in milliseconds.
+    /// How often the node checks for deliveries that are due.
     pub poll_ms: u64,
-    /// Concurrent deliveries per node. Across the cluster, a tenant gets a quarter of this number, and a webhook one.
+    /// The maximum number of concurrent deliveries per node. One tenant can use a quarter of this number across the whole
+    /// cluster. Each webhook receives one delivery at a time.
     pub in_flight_max: usize,
 }
 

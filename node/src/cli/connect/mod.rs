@@ -26,36 +26,38 @@ use super::{RunError, roots};
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Protocol {
-    /// A route that `useChat` posts to.
+    /// An AI SDK route, which `useChat` posts to.
     AiSdk,
     /// An AG-UI endpoint.
     AgUi,
     /// An A2A 1.0 server.
     A2a,
-    /// OpenAI's chat completions, as llama.cpp, vLLM and Ollama serve them.
+    /// OpenAI's Chat Completions API, which llama.cpp, vLLM and Ollama also provide.
     Openai,
-    /// OpenAI's Responses API, or a server of the Open Responses specification.
+    /// OpenAI's Responses API, or a server that implements the Open Responses specification.
     Responses,
 }
 
 #[derive(Args)]
 pub(super) struct ConnectArguments {
-    /// The server's URL, such as http://localhost:3000/api/chat.
+    /// The URL of your server, such as http://localhost:3000/api/chat.
     #[arg(value_parser = server_url)]
     server: Uri,
-    /// What the server speaks.
+    /// The protocol that your server uses.
     #[arg(long, ignore_case = true)]
     protocol: Protocol,
-    /// The capability to serve; may be repeated. By default all that the agent of MUSTER_KEY has.
+    /// A capability to serve. You can repeat this flag. Default: all capabilities of the agent whose key is in
+    /// MUSTER_KEY.
     #[arg(long)]
     capability: Vec<String>,
-    /// Give the agent these capabilities if it lacks them.
+    /// Add the capabilities to the agent if it does not have them yet.
     #[arg(long, requires = "capability")]
     add: bool,
-    /// Tasks at once, for each capability.
+    /// The maximum number of concurrent tasks for each capability.
     #[arg(long, default_value = "10")]
     slots: NonZero<u16>,
-    /// A header for the server; may be repeated. Put a secret into the variable: other users can see arguments.
+    /// An HTTP header to send to your server. You can repeat this flag. Pass secrets in the environment variable,
+    /// because other users of the machine can see command arguments.
     #[arg(
         long,
         short = 'H',
@@ -64,25 +66,25 @@ pub(super) struct ConnectArguments {
         hide_env_values = true
     )]
     header: Vec<String>,
-    /// With `openai` or `responses`: the model to ask for. By default the capability.
+    /// The model to request, for the `openai` and `responses` protocols. Default: the name of the capability.
     #[arg(long)]
     model: Option<String>,
-    /// With `ai-sdk`: post again after the results of tools, up to so many requests in all.
+    /// For the `ai-sdk` protocol: send a follow-up request after tool results, up to this total number of requests.
     #[arg(long, default_value = "1")]
     steps: NonZero<u16>,
-    /// Send only so many earlier turns, and the conversation's system messages. By default all.
+    /// The maximum number of earlier turns to send. System messages are always sent. Default: all turns.
     #[arg(long, value_name = "TURNS")]
     history: Option<u32>,
-    /// Fail an attempt when the server has sent nothing for so long.
+    /// Fail an attempt if your server sends nothing for this many seconds.
     #[arg(long, value_name = "SECONDS", default_value = "900")]
     idle_timeout: NonZero<u32>,
-    /// The only fields of an end user's request that reach the server, such as tools,max_tokens.
+    /// Forward only these fields of an end user's request to your server, such as tools,max_tokens.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     end_user_fields: Option<Vec<String>>,
-    /// Address of Muster. By default MUSTER_URL, from the environment or ./.env.
+    /// The URL of the Muster node. Default: MUSTER_URL from the environment or from ./.env.
     #[arg(long)]
     url: Option<String>,
-    /// PEM file with the certificates to trust for the server; the system's when absent.
+    /// A PEM file with the CA certificates to trust for your server. Default: the system's certificates.
     #[arg(long)]
     ca: Option<PathBuf>,
 }
@@ -90,9 +92,13 @@ pub(super) struct ConnectArguments {
 fn server_url(text: &str) -> Result<Uri, &'static str> {
     let text = text.trim();
     let url = if text.contains("://") { text.parse() } else { format!("http://{text}").parse() };
-    let url: Uri = url.ok().filter(is_http).ok_or("give an http:// or https:// address")?;
+    let url: Uri = url.ok().filter(is_http).ok_or("must be an http:// or https:// URL")?;
     let has_password = url.authority().is_some_and(|authority| authority.as_str().contains('@'));
-    if has_password { Err("give the credential with --header") } else { Ok(url) }
+    if has_password {
+        Err("the URL must not contain a credential. Pass the credential with --header.")
+    } else {
+        Ok(url)
+    }
 }
 
 /// The error does not repeat the header, which may hold a secret.
@@ -147,12 +153,17 @@ pub(super) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
     let mut worker = Worker::new(&url.unwrap_or_else(settings::url), &settings::key("MUSTER_KEY")?)?;
     let own: Vec<String> = serde_json::from_value(worker.agent().await?["capabilities"].take())?;
     if let Some(lacking) = capability.iter().find(|wanted| !add && !has(&own, wanted)) {
-        return Err(format!("the agent of MUSTER_KEY lacks the capability \"{lacking}\": check the name, or give it that with --add").into());
+        return Err(format!(
+            "the agent for MUSTER_KEY lacks the capability \"{lacking}\". Check the name, or add the \
+             capability with --add."
+        )
+        .into());
     }
     let served = if capability.is_empty() { own } else { capability };
     if served.is_empty() {
         return Err(
-            "the agent of MUSTER_KEY has no capability: give it one with --capability NAME --add".into()
+            "the agent for MUSTER_KEY has no capability. Add a capability with --capability NAME --add."
+                .into(),
         );
     }
     for capability in served {

@@ -68,7 +68,7 @@ impl Server {
         let fetched =
             timeout(DOCUMENT_WITHIN, self.send(Method::GET, self.at(path), &HeaderMap::new(), Bytes::new()))
                 .await;
-        match fetched.map_err(|_| Failure::transient("the server's agent card did not come"))? {
+        match fetched.map_err(|_| Failure::transient("the request for the server's agent card timed out"))? {
             Ok(body) => Ok(serde_json::from_slice(&document(body).await?).ok().as_ref().map(Interface::of)),
             Err(failure) if failure.retry => Err(failure),
             Err(_) => Ok(None),

@@ -36,7 +36,8 @@ pub(super) fn check(config: &Config, report: &mut Report) {
             &cluster.certificate,
             &cluster.key,
             cluster.ca.as_deref(),
-            "Issue a new one with `muster cluster cert`, in the folder of the cluster's CA.",
+            "Create a new certificate with `muster cluster cert`, using the folder that contains the \
+             cluster's CA.",
         ),
     ];
     for (certificate, key, ca, advice) in pairs {
@@ -75,7 +76,7 @@ fn remaining_ms(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<i64
     let remaining_ms = i64::try_from(not_after.as_secs())? * 1_000 - now.unix_ms();
     match verify_at(now.unix_ms_unsigned()) {
         Err(Error::InvalidCertificate(CertificateError::NotValidYetContext { .. })) => {
-            Err(format!("{name} is not valid yet, by this machine's clock").into())
+            Err(format!("{name} is not valid yet, according to this machine's clock").into())
         }
         Err(error) if ca.is_some() && remaining_ms >= 0 => {
             Err(format!("{name} is not valid under cluster.ca: {error}").into())

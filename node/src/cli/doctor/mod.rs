@@ -28,13 +28,13 @@ const EARLIEST_MS: i64 = 1_767_225_600_000;
 pub(super) struct DoctorArguments {
     #[command(flatten)]
     settings: Serve,
-    /// Also probe the address that clients use: a balancer or a node.
+    /// Also test the URL that clients connect to, which can be a load balancer or a node.
     #[arg(long, env = "MUSTER_URL")]
     url: Option<String>,
-    /// PEM file with the certificates to trust, for --url.
+    /// A PEM file with the CA certificates to trust for --url.
     #[arg(long)]
     ca: Option<PathBuf>,
-    /// Print a JSON array.
+    /// Print the result as a JSON array.
     #[arg(long)]
     json: bool,
 }
@@ -159,7 +159,11 @@ async fn bucket(config: &Config, report: &mut Report) {
 fn variables(report: &mut Report) {
     let unknown = config::environment().and_then(|environment| config::unknown_variables(&environment));
     for warning in unknown.unwrap_or_default() {
-        report.warn("config", warning, "Unset it, or look up the setting's name in the manual.");
+        report.warn(
+            "config",
+            warning,
+            "Unset the variable, or look up the correct name in docs/configuration.md.",
+        );
     }
 }
 
@@ -168,7 +172,7 @@ fn registration(config: &Config, report: &mut Report) {
     match (config.is_open_to_strangers(), config.accounts.open_registration) {
         (true, _) => report.warn("registration", detail, advice),
         (false, true) => report.ok("registration", "open, but only to this machine"),
-        (false, false) => report.ok("registration", "needs a user's token"),
+        (false, false) => report.ok("registration", "requires a user token"),
     }
 }
 
@@ -182,7 +186,8 @@ fn descriptors(config: &Config, report: &mut Report) {
         return report.ok("descriptors", detail);
     }
     let advice = format!(
-        "The node will accept {}. Raise the hard limit to {needed} (ulimit -Hn, LimitNOFILE=), or lower limits.connections_max.",
+        "The node will accept only {} connections. Raise the hard limit to {needed} (ulimit -Hn, \
+         LimitNOFILE=), or lower limits.connections_max.",
         connections_within(limit)
     );
     report.warn("descriptors", detail, &advice);
@@ -190,9 +195,9 @@ fn descriptors(config: &Config, report: &mut Report) {
 
 fn io_uring(config: &Config, report: &mut Report) {
     match config.http.io_uring.then(muster_uring::probe) {
-        Some(Ok(())) => report.ok("io_uring", "a fan-out shares its system calls"),
+        Some(Ok(())) => report.ok("io_uring", "available, so one system call can send to many WebSockets"),
         Some(Err(error)) => {
-            report.skip("io_uring", &format!("not available, so fan-outs take more CPU: {error}"))
+            report.skip("io_uring", &format!("not available, so broadcasts use more CPU: {error}"))
         }
         None => report.skip("io_uring", "turned off by http.io_uring"),
     }
@@ -203,6 +208,11 @@ fn clock(report: &mut Report) {
     if now.unix_ms() < EARLIEST_MS {
         report.fail("clock", format!("{now} is in the past"), "Set the clock, and run a time service (NTP).");
     } else if report.0.iter().all(|finding| finding.check != "clock") {
-        report.skip("clock", &format!("{now}; comparing it needs PostgreSQL or --url"));
+        report.skip(
+            "clock",
+            &format!(
+                "the time is {now}; to check it against another machine, configure PostgreSQL or pass --url"
+            ),
+        );
     }
 }

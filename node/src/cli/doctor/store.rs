@@ -24,7 +24,8 @@ const CHECK: &str = "store";
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// How long PostgreSQL's rows are read.
 const READ_TIME_MAX: Duration = Duration::from_secs(60);
-const WAS_COPIED: &str = "the store was copied, and has nothing that was written to the copy";
+const WAS_COPIED: &str =
+    "the store was copied to another store, and does not contain the data written there since";
 /// Reading all pages of a larger database would take minutes and compete with a running node.
 const READ_BYTES_MAX: u64 = 1 << 30;
 
@@ -41,7 +42,7 @@ pub(super) async fn check(config: &Config, report: &mut Report) {
             }
         }
         Ok(Err(error)) => report.fail(CHECK, problem(error), advice),
-        Err(_) => report.fail(CHECK, "PostgreSQL does not answer", advice),
+        Err(_) => report.fail(CHECK, "PostgreSQL did not respond in time", advice),
     }
 }
 
@@ -51,8 +52,10 @@ async fn rows(settings: &postgres::Settings<'_>, report: &mut Report) {
         tokio::time::timeout(READ_TIME_MAX, Box::pin(postgres::inspect::damage(settings, &mut found))).await;
     match read {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => report.skip(CHECK, &format!("its rows were not checked: {}", problem(error))),
-        Err(_) => report.skip(CHECK, "not all of its rows could be checked in a minute"),
+        Ok(Err(error)) => {
+            report.skip(CHECK, &format!("the store's rows were not checked: {}", problem(error)))
+        }
+        Err(_) => report.skip(CHECK, "the check of the store's rows did not finish within a minute"),
     }
     if let Some(damage) = describe(&found) {
         report.fail(CHECK, format!("the store has {damage}"), DAMAGE_ADVICE);
@@ -74,7 +77,8 @@ fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
     }
     if !server.may_create_tables {
         let status = if server.needs_migration { "fail" } else { "warn" };
-        let advice = "GRANT USAGE, CREATE on the schema to the node's role, or set store.schema to a schema that it owns.";
+        let advice = "GRANT USAGE, CREATE on the schema to the node's role, or set store.schema to a schema that \
+             the role owns.";
         report.add(CHECK, status, "the role cannot create tables, which migrations need", Some(advice));
     }
     if !server.fsync {
@@ -83,7 +87,7 @@ fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
     let used = postgres::connections_used(server.connections_max, limits);
     if used < limits.store_connections_max {
         let found = format!(
-            "PostgreSQL allows the role {} connections, so a node uses {used} in place of {}",
+            "PostgreSQL allows the role {} connections, so a node uses {used} instead of {}",
             server.connections_max, limits.store_connections_max
         );
         report.warn(
@@ -93,23 +97,28 @@ fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
         );
     }
     if !server.foreign_roles.is_empty() {
-        let found =
-            format!("Muster's tables hold secrets and are open to {}", server.foreign_roles.join(", "));
+        let found = format!(
+            "Muster's tables contain secrets and are accessible to {}",
+            server.foreign_roles.join(", ")
+        );
         report.warn(
             CHECK,
             found,
-            "The next start revokes these privileges, except from store.trusted_roles.",
+            "The node revokes these privileges at its next start. To keep a role's access, add the role \
+             to store.trusted_roles.",
         );
     }
     if server.was_copied {
-        let advice = format!("Use the copy. To go on with this store, run {}.", postgres::UNMARK_COPIED);
+        let advice =
+            format!("Use the copy. To keep using this store instead, run {}.", postgres::UNMARK_COPIED);
         report.warn(CHECK, WAS_COPIED, &advice);
     }
     report.compare_clock("PostgreSQL", server.clock_ahead_ms);
 }
 
 fn embedded(folder: &Path, report: &mut Report) {
-    let advice = "Run this as the node's user, and set store.data_dir to a directory that this user owns.";
+    let advice = "Run this command as the system user that runs the node, and set store.data_dir to a directory \
+         that this user owns.";
     let file = folder.join(STORE);
     let name = file.display();
     if let Err(error) = check_name(folder) {
@@ -135,23 +144,27 @@ fn embedded(folder: &Path, report: &mut Report) {
     match found.map(|found| describe(&found)) {
         Ok(Some(damage)) => report.fail(CHECK, format!("{name} has {damage}"), DAMAGE_ADVICE),
         Ok(None) if read_pages => report.ok(CHECK, format!("{name} is intact")),
-        Ok(None) => report.ok(CHECK, format!("{name} opens; at this size, `muster backup` checks its content")),
+        Ok(None) => report.ok(
+            CHECK,
+            format!("{name} opens, but is too large to check here; `muster backup` checks its content"),
+        ),
         Err(error) => report.fail(
             CHECK,
             format!("{name}: {}", problem(error)),
-            "If it is busy, try again. If it is newer, upgrade Muster. If it is damaged, use `muster restore`.",
+            "If the store is busy, try again. If a newer release wrote the store, upgrade Muster. If the \
+             store is damaged, use `muster restore`.",
         ),
     }
     let mark = folder.join(COPIED);
     if mark.exists() {
-        let advice = format!("Use the copy. To go on with this store, delete {}.", mark.display());
+        let advice = format!("Use the copy. To keep using this store instead, delete {}.", mark.display());
         report.warn(CHECK, WAS_COPIED, &advice);
     }
     if existing.mode() & 0o077 != 0 {
         report.warn(
             CHECK,
-            format!("{name} holds secrets and is open to other users"),
-            "Run chmod 600 on it.",
+            format!("{name} contains secrets and is accessible to other users"),
+            "Run chmod 600 on the file.",
         );
     }
 }
@@ -161,7 +174,8 @@ fn room(folder: &Path, report: &mut Report) {
     let Some(volume) = volume.filter(|volume| volume.f_blocks > 0) else { return };
     let free = volume.f_bavail.saturating_mul(volume.f_frsize);
     let found = format!("the volume of {} has {} MiB free", folder.display(), free >> 20);
-    let advice = "Free some room, or enlarge the volume: a node refuses all writes while it is full.";
+    let advice =
+        "Free some disk space, or enlarge the volume. A node rejects all writes while the volume is full.";
     match free {
         ..FREE_BYTES_MIN => report.fail(CHECK, found, advice),
         FREE_BYTES_MIN..FREE_BYTES_LOW => report.warn(CHECK, found, advice),
