@@ -182,7 +182,7 @@ test("muster cluster cert makes an authority and certificates once, for their ow
   const make = (...args) => muster(["cluster", "cert", folder, ...args]);
   const made = await make("--node", "a", "--node", "b", "--san", "b.example", "--san", "10.0.0.9");
   assert.equal(made.code, 0, made.stderr);
-  assert.match(made.stdout, /ca\.pem goes to every node/);
+  assert.match(made.stdout, /Copy .*ca\.pem to every node/);
   const names = (await readdir(folder)).sort();
   assert.deepEqual(names, ["a-key.pem", "a.pem", "b-key.pem", "b.pem", "ca-key.pem", "ca.pem"]);
   for (const name of names) assert.equal((await stat(path.join(folder, name))).mode & 0o777, 0o600, name);
@@ -195,7 +195,7 @@ test("muster cluster cert makes an authority and certificates once, for their ow
   );
   const again = await make("--node", "c", "--node", "a");
   assert.notEqual(again.code, 0);
-  assert.match(again.stderr, /a\.pem is there already/);
+  assert.match(again.stderr, /a\.pem already exists/);
   assert.deepEqual((await readdir(folder)).sort(), names, "nothing was written");
   assert.equal((await make("--node", "c")).code, 0, "the authority signs again");
 });

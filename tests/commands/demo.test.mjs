@@ -16,7 +16,7 @@ const modules = path.resolve(path.dirname(fileURLToPath(import.meta.url)), "../n
 /** Where the demo's blocks put what they install and write. */
 const TRY = "/tmp/muster-try";
 const INSTALL = "npm install --silent phoenix ws";
-const STAYS = "The node stays up; Ctrl-C ends it.";
+const STAYS = "The node keeps running. Press Ctrl-C to stop it.";
 const POEM = "Append only, friend —\neach line finds its number; none\nis ever lost.\n";
 
 /** An input that stays open, so that the test can write to it later or never. */
@@ -78,7 +78,7 @@ class Demo extends Run {
   }
 
   get address() {
-    return /^A node serves at http:\/\/(\S+) /m.exec(this.stdout)[1];
+    return /^A node is running at http:\/\/(\S+) /m.exec(this.stdout)[1];
   }
 
   /** The blocks to paste, by their numbers: { title, text }. */
@@ -98,11 +98,14 @@ class Demo extends Run {
   }
 }
 
-describe("the takeover", { concurrency: true }, () => {
+const PAID = /paid once:\s+3 USD from Planner to escrow\s+3 USD from escrow to Writer\s+.* has 7 USD.* has 3 USD/;
+const REFUNDED = /refunded:\s+3 USD from Planner to escrow\s+3 USD from escrow to Planner\s+.* has 10 USD.* has 0 USD/;
+
+describe("the default demo", { concurrency: true }, () => {
   const start = async (t, args, input, terminal) => {
     const demo = await Demo.start(["--listen", "127.0.0.1:0", ...args], { story: [], input, terminal });
     t.after(() => demo.remove());
-    await demo.says("Refund 24 EUR? [y/n]", 60_000);
+    await demo.says("Accept the article and pay 3 USD? [y/n]", 60_000);
     return demo;
   };
 
@@ -110,9 +113,10 @@ describe("the takeover", { concurrency: true }, () => {
     const demo = await start(t, ["--exit"]);
     // Its workers share its standard error, so this waits for them too.
     assert.deepEqual([await demo.ends(), demo.stderr, await demo.left()], [{ code: 0, signal: null }, "", []]);
-    assert.match(demo.stdout, /warranty.*kill -9 \d+.*Worker B takes over.*money back.*on its way.*is complete/s);
-    assert.match(demo.stdout, /Refund 24 EUR\?.*has reached its budget \(cost 0\.05\)\. Go on\?.*on its way/s);
-    assert.equal(demo.stdout.split("[calls find_order]").length, 2);
+    assert.match(demo.stdout, /discovers the Writer.*offers 2 USD.*asks for 4 USD.*agree on 3 USD.*3 USD in escrow/s);
+    assert.match(demo.stdout, /so most \n.*kill -9 \d+.*Worker B takes over.*two high tides a day.*is complete/s);
+    assert.match(demo.stdout, PAID);
+    assert.equal(demo.stdout.split("two bulges").length, 2);
     // A demo that stays prints three lines more.
     assert.ok(demo.stdout.trimEnd().split("\n").length + 3 <= 24, demo.stdout);
   });
@@ -120,8 +124,8 @@ describe("the takeover", { concurrency: true }, () => {
   test("answers yes, says why and exits when its input is /dev/null", async (t) => {
     const demo = await start(t, []);
     assert.deepEqual([await demo.ends(), demo.stderr, await demo.left()], [{ code: 0, signal: null }, "", []]);
-    assert.equal(demo.stdout.split("[y/n] y (the input has ended, so the demo answers yes)").length, 3, demo.stdout);
-    assert.match(demo.stdout, /on its way.*is complete.*exits because its input is not a terminal/s);
+    assert.equal(demo.stdout.split("[y/n] y (the input has ended, so the demo answers yes)").length, 2, demo.stdout);
+    assert.match(demo.stdout, /is complete.*exits because its input is not a terminal/s);
   });
 
   test("does not wait forever on a pipe that stays open and silent", async (t) => {
@@ -131,18 +135,20 @@ describe("the takeover", { concurrency: true }, () => {
   });
 
   test("takes its answers from a pipe, shows them and exits", async (t) => {
-    const [denied, stopped] = await Promise.all([start(t, [], "what?\nn\n"), start(t, [], "y\nn\n")]);
-    for (const demo of [denied, stopped]) assert.deepEqual(await demo.ends(), { code: 0, signal: null }, `${demo}`);
-    assert.match(denied.stdout, /\[y\/n\] what\?\n.*\[y\/n\] n\n.*nothing was refunded/s);
-    assert.match(stopped.stdout, /no more was granted/);
-    assert.doesNotMatch(stopped.stdout, /on its way/);
+    const demo = await start(t, [], "what?\nn\n");
+    assert.deepEqual(await demo.ends(), { code: 0, signal: null }, `${demo}`);
+    assert.match(demo.stdout, /\[y\/n\] what\?\n.*\[y\/n\] n\n/);
+    assert.match(demo.stdout, REFUNDED);
+    assert.doesNotMatch(demo.stdout, /is complete/);
   });
 
   test("takes its answers from a terminal, and stays up until Ctrl-C", async (t) => {
     const demo = await start(t, [], OPEN, true);
+    const killed = Number(/kill -9 (\d+)/.exec(demo.stdout)[1]);
+    assert.throws(() => process.kill(killed, 0), { code: "ESRCH" });
     demo.process.stdin.write("n\n");
     await demo.says(STAYS);
-    assert.match(demo.stdout, /nothing was refunded/);
+    assert.match(demo.stdout, REFUNDED);
     demo.process.stdin.write("\x03");
     assert.deepEqual([await demo.ends(), await demo.left()], [{ code: 0, signal: null }, []]);
   });
@@ -153,14 +159,12 @@ describe("the takeover", { concurrency: true }, () => {
     t.after(() => browser.close());
     const page = await browser.newPage();
     await page.goto(/^Console: (\S+)/.exec(demo.stdout)[1]);
-    await page.getByRole("link", { name: "My teapot" }).click();
-    await page.getByText(/Worker A \(\S+:\d+\) lost its connection/).waitFor();
-    await page.getByRole("button", { name: "Approve" }).click();
-    await demo.says("Go on? [y/n]");
-    await page.reload();
+    await page.getByRole("link", { name: "Write an article" }).click();
+    await page.getByRole("link", { name: "write", exact: true }).first().click();
+    await page.getByText(/Writer \(worker A\) lost its connection/).waitFor();
     await page.getByRole("button", { name: "Approve" }).click();
     await demo.says(STAYS);
-    assert.match(demo.stdout, /on its way/);
+    assert.match(demo.stdout, PAID);
     demo.process.stdin.write("\x03");
     await demo.ends();
   });
@@ -244,7 +248,7 @@ describe("the demo that stays", () => {
     assert.ok(writes.length > 1, `the tokens came in ${writes.length} pieces`);
     assert.match(
       demo.stdout.slice(at),
-      /\nstream\.done, result {"lines":3}\n12 chunks by three paths, in order: seq 1 to 12\.\n/,
+      /\nstream\.done, result {"lines":3}\nAll 12 chunks arrived in order, with the sequence numbers 1 to 12\.\n/,
     );
   });
 

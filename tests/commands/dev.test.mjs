@@ -31,7 +31,7 @@ describe("muster dev", () => {
     await writeFile(file, own, "latin1");
     let node = await dev(project, "--set", "stream.retention_ms=30");
     await node.says(/stream\.retention_ms is 30/);
-    assert.match(node.out, /MUSTER_KEY: new; this node refuses the old one/);
+    assert.match(node.out, /MUSTER_KEY: new; this node rejected the old key/);
     const written = await readFile(file, "latin1");
     const replaced = `# export MUSTER_KEY=ap_of_production\r\nexport MUSTER_KEY=${project.env["export MUSTER_KEY"]}`;
     assert.ok(written.startsWith(`${own.replace(/export.*production/, replaced)}\r\nMUSTER_URL=`), written);
@@ -103,7 +103,7 @@ describe("on a node that runs", () => {
     assert.deepEqual((await project.readEnv()).env, first);
 
     const other = await server.user();
-    assert.match((await init(other.token).succeeds()).out, /MUSTER_KEY: new; the old one is not this user's/);
+    assert.match((await init(other.token).succeeds()).out, /MUSTER_KEY: new; the old key does not belong to this user/);
     const { MUSTER_KEY, MUSTER_CLIENT_KEY } = (await project.readEnv()).env;
     for (const key of [MUSTER_KEY, MUSTER_CLIENT_KEY])
       assert.equal((await server.ok("GET", "/api/v1/agents/me", { key })).owner_user_id, other.id);
@@ -122,7 +122,10 @@ describe("on a node that runs", () => {
     assert.match(await init(), /MUSTER_SIGNING_KEY: kept/);
     assert.equal(await seed(), first);
     await forget();
-    assert.match(await init({ MUSTER_SIGNING_KEY: first }), /not written, because this shell has one/);
+    assert.match(
+      await init({ MUSTER_SIGNING_KEY: first }),
+      /not written, because this shell already sets the variable/,
+    );
     assert.match(await init(), /MUSTER_SIGNING_KEY: new/);
     assert.notEqual((await seed()) ?? first, first);
     await forget();

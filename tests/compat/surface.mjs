@@ -34,7 +34,8 @@ async function help() {
     const command = pending.shift();
     const { stdout } = await muster([...command, "--help"]);
     texts.push(command.length > 0 ? `== ${command.join(" ")}\n${stdout}` : stdout);
-    const listed = stdout.match(/^Commands:\n((?: {2}.*\n)+)/m)?.[1] ?? "";
+    // The top level lists its commands under several headings.
+    const listed = stdout.match(/^(?!Options|Arguments)[A-Z][\w ]*:\n(?: {2}.*\n)+/gm)?.join("") ?? "";
     for (const [, name] of listed.matchAll(/^ {2}(\S+)/gm)) if (name !== "help") pending.push([...command, name]);
   }
   return texts.join("");

@@ -22,7 +22,7 @@ test("a misspelt setting stops a node, an unknown variable or a short retention 
     set: ["tasks.retention_ms=30"],
   });
   assert.match(server.logs, /tasks\.retention_ms is 30/);
-  assert.deepEqual(server.logs.match(/MUSTER_\w+(?= is no setting)/g).sort(), ["MUSTER_DATA_DIR", "MUSTER_VERSION"]);
+  assert.deepEqual(server.logs.match(/MUSTER_\w+(?= is not a setting)/g).sort(), ["MUSTER_DATA_DIR", "MUSTER_VERSION"]);
   assert.match(server.logs, /did you mean MUSTER_STORE_DATA_DIR/);
   assert.match(
     (await muster(["serve"], { env: { MUSTER_STORE_ULR: "postgres://db" } })).stderr,

@@ -62,7 +62,7 @@ test("a name beside a level is a module's, and one alone that would turn everyth
   assert.match(server.logs, /"level":"WARN","message":"[^"]*no level[^"]*","word":"sqlx"/);
   assert.match(server.logs, /"level":"INFO"/);
   assert.match(await configured({ MUSTER_LOG_LEVEL: "rusqlite" }), /refused: .*alone.*info,rusqlite/s);
-  assert.match(await configured({ MUSTER_LOG_LEVEL: "info,wran" }), /refused: .*"wran" is no level/s);
+  assert.match(await configured({ MUSTER_LOG_LEVEL: "info,wran" }), /refused: .*"wran" is not a log level/s);
 });
 
 test("flags take the same, and what is misspelt is refused by name", async () => {
@@ -77,7 +77,7 @@ test("flags take the same, and what is misspelt is refused by name", async () =>
   for (const line of ['node = "7"', "allow_plaintext = true", "http_body_bytes_max = 2097152"])
     assert.ok(shown.includes(line), line);
   for (const [setting, part] of [
-    ["log.level=loud", /log\.level: "loud" is no level; there are off, error, warn/],
+    ["log.level=loud", /log\.level: "loud" is not a log level\. Use off, error, warn/],
     ["http.allow_plaintext=perhaps", /allow_plaintext/],
     ["drain.timeout_ms=soon", /timeout_ms/],
   ]) {

@@ -146,7 +146,7 @@ describe("erasure", () => {
     assert.deepEqual(await erase("josé"), { removed: true, tasks_deleted: 0, found: false });
     const ended = await muster(["end-user", "delete", " pad ", "--url", world.server.url, "--token", fleet.client.key]);
     assert.equal(ended.code, 1);
-    assert.match(ended.stderr, /nothing is stored of the end user " pad "\. Either an earlier erasure has finished/);
+    assert.match(ended.stderr, /no data was found for the end user " pad "\. Either the data was already deleted/);
   });
 
   test("clients keep what a deleted agent did, get their escrow back, and another worker takes its claim", async () => {
