@@ -124,8 +124,10 @@ fn merge(
         set(&mut table, path, value::from_text(path, sample, text));
     }
     check_periods(&mut table)?;
-    let mut config: Config =
-        Value::Table(table).try_into().map_err(|error| ConfigError(format!("{error}")))?;
+    let mut config: Config = Value::Table(table).try_into().map_err(|error| {
+        let problem = format!("{error}").trim_end().replace('\n', " ");
+        ConfigError(format!("{problem}. See docs/configuration.md for the valid settings and values."))
+    })?;
     config.limits.follow_changes();
     // The one name that is an address everywhere.
     let places = [Some(&mut config.http.listen), config.http.metrics_listen.as_mut()];
@@ -143,8 +145,8 @@ fn check_periods(table: &mut Table) -> Result<(), ConfigError> {
         let path: Vec<String> = period.setting.split('.').map(str::to_owned).collect();
         if given(table, &path).is_some_and(|value| value.is_str()) {
             return Err(ConfigError(format!(
-                "{}: the unit M is ambiguous, because it could mean minutes or months. Use ms, s, min, h \
-                 or d, such as 180d.",
+                "{}: must be a number with the unit ms, s, min, h or d, such as 180d. The unit M is not \
+                 accepted, because it could mean minutes or months.",
                 period.setting
             )));
         }
