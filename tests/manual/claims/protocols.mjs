@@ -12,12 +12,12 @@ const DOORS = "tests/doors/example.test.mjs";
 export default {
   "docs/agents.md": [
     [
-      "Five minutes",
+      "Build a shared counter",
       "sh",
       { cannotRun: "it makes a release build; tests/hosted/package.test.mjs runs its packaging step" },
     ],
-    ["Five minutes", "sh js js html sh", HOSTED],
-    ["In the marketplace", "js", HOSTED],
+    ["Build a shared counter", "sh js js html sh", HOSTED],
+    ["Handle tasks and messages", "js", HOSTED],
   ],
   "docs/connect.md": [
     ["Python", "python python sh", CONNECT],
