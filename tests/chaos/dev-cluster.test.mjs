@@ -6,6 +6,7 @@ import { existsSync, readdirSync, readFileSync, rmSync } from "node:fs";
 import os from "node:os";
 import path from "node:path";
 import { after, test } from "node:test";
+import { codeBlocks } from "../harness/manual.mjs";
 import { binary, Server, until } from "../harness/server.mjs";
 
 /** What the kernel calls a node's process. */
@@ -61,11 +62,14 @@ const leftovers = (dev) => readdirSync(os.tmpdir()).filter((name) => name.includ
 test("what is made on one node is there on the others, and SIGTERM takes everything along", {
   timeout: 180_000,
 }, async () => {
-  const dev = await start("2", "--proxy");
-  assert.deepEqual(Object.keys(dev.urls).sort(), ["n1", "n2", "proxy"]);
+  const [{ code }] = await codeBlocks("docs/cluster.md", "Trying it locally");
+  const [script, ...args] = code.trim().split(" ");
+  assert.equal(script, "scripts/dev-cluster");
+  const dev = await start(...args);
+  assert.deepEqual(Object.keys(dev.urls).sort(), ["n1", "n2", "n3", "proxy"]);
   assert.deepEqual(
     dev.children.map(({ name }) => name).sort(),
-    ["haproxy", NODE, NODE, "postgres", "redis-server"].sort(),
+    ["haproxy", NODE, NODE, NODE, "postgres", "redis-server"].sort(),
   );
   const [one, two, front] = ["n1", "n2", "proxy"].map((name) => server(dev.urls[name], dev.token));
   const user = await one.user("Ada");

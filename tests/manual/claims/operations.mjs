@@ -6,8 +6,9 @@ const EXAMPLES = "tests/manual/examples.test.mjs";
 
 export default {
   "docs/cluster.md": [
-    ["From one node to a cluster", "sh", EXAMPLES],
+    ["Trying it locally", "sh", "tests/chaos/dev-cluster.test.mjs"],
     ["Setup", "sh", EXAMPLES],
+    ["From one node to a cluster", "sh", EXAMPLES],
   ],
   "docs/data.md": [["Continuous backup", "sh sh", "tests/store/files.test.mjs"]],
   "docs/node.md": [
