@@ -47,7 +47,7 @@ files_of() {
       ;;
     packages)
       lines tests/deploy/{packages,image,release}.test.mjs tests/{libraries/packages,hosted/package}.test.mjs
-      lines tests/manual/{connect,examples}.test.mjs tests/rest/generated-clients.test.mjs
+      lines tests/manual/{connect,examples,quick-start}.test.mjs tests/rest/generated-clients.test.mjs
       ;;
     deploy) lines tests/deploy/*.test.mjs | not_in packages ;;
     browsers)

@@ -6,7 +6,8 @@ const EXAMPLES = "tests/manual/examples.test.mjs";
 
 export default {
   "README.md": [
-    ["", "sh", { cannotRun: "it makes a release build and starts these tests; demo.test.mjs runs the demo" }],
+    ["", "sh", { cannotRun: "it starts these tests; demo.test.mjs runs the demo" }],
+    ["Quick start", "bash", "tests/manual/quick-start.test.mjs"],
     ["Quick start", "python sh", PACKAGES],
   ],
   "docs/configuration.md": [["The defaults as a file", "toml", EXAMPLES]],
