@@ -30,7 +30,7 @@ const LIBRARIES = {
     own: 'def refund(euros):\n    print("paid", euros)\nasync def model(history, notes):\n    yield history[-1]["text"]\n    yield notes\n',
   },
   js: {
-    first: [MANUAL, "The first minute"],
+    first: [MANUAL, "Run your first worker"],
     // Neither a worker nor a client needs these two.
     install:
       "npm install --prefix . --prefer-offline --no-audit ./packages/*.tgz; rm -r node_modules/{esbuild,@sqlite.org}",
@@ -41,7 +41,7 @@ const LIBRARIES = {
     own: 'const refund = (euros) => console.log("paid", euros);\nconst model = (history, notes) => [history.at(-1).text, notes];\n',
   },
   rust: {
-    first: [MANUAL, "The first minute"],
+    first: [MANUAL, "Run your first worker"],
     // Cargo reuses what the checkout has built only with its profile and versions. Another order would drop the latter.
     // What has fewer features here is built again all the same, and so need not be optimised.
     install: `tar xf packages/*.crate; cargo init -q --name app --vcs none; cp -r repository/{Cargo.lock,rust-toolchain.toml,.cargo} .
@@ -111,8 +111,8 @@ test("the packages install outside the checkout, and the manual's programs run o
     const worker = await block(...first, language);
     const programs = {
       worker,
-      support: own + (await block(MANUAL, "A worker", language)),
-      caller: await block(MANUAL, "A caller", language),
+      support: own + (await block(MANUAL, "Write a handler", language)),
+      caller: await block(MANUAL, "Write a client", language),
     };
     for (const [name, source] of Object.entries(programs)) await writeFile(project.home.file(file(name)), source);
 

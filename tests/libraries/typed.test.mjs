@@ -1,6 +1,7 @@
 // Typed tasks on a node: the manual's workers at the doors and in the playground, and typed calls in the test kit.
 
 import assert from "node:assert/strict";
+import { writeFile } from "node:fs/promises";
 import path from "node:path";
 import { test } from "node:test";
 import { Client as McpClient, StreamableHTTPClientTransport } from "@modelcontextprotocol/client";
@@ -9,7 +10,7 @@ import { TestServer } from "muster-agents/testing";
 import { z } from "zod";
 import { pytest } from "../frameworks/lib/pytest.mjs";
 import { cookieOf, submit } from "../harness/admin.mjs";
-import { codeBlocks } from "../harness/manual.mjs";
+import { guideFile } from "../harness/manual.mjs";
 import { binary, until } from "../harness/server.mjs";
 import { collect, failureOf, onNode } from "./lib/project.mjs";
 
@@ -21,12 +22,19 @@ const refund = taskType("refund", {
   output: z.object({ paid: z.number() }),
 });
 
-for (const [heading, file] of Object.entries({ Python: "worker.py", TypeScript: "worker.mjs" })) {
+const example = (file) => guideFile("docs/typed-tasks.md", file);
+/** Node 20 cannot load TypeScript files, but the manual's worker and its task type are also valid JavaScript. */
+const WORKERS = {
+  Python: ["worker.py", await example("worker.py")],
+  TypeScript: ["worker.mjs", (await example("worker.ts")).replace("refund.ts", "refund.mjs")],
+};
+
+for (const [heading, [file, code]] of Object.entries(WORKERS)) {
   test(`the manual's worker in ${heading}`, async (t) => {
     const project = await open(t);
     const { server, client, env } = project;
     const headers = { authorization: `Bearer ${env.MUSTER_CLIENT_KEY}` };
-    const [{ code }] = await codeBlocks("docs/typed-tasks.md", heading);
+    await writeFile(project.home.file("refund.mjs"), await example("refund.ts"));
     const worker = await (await project.startFile(file, code)).says(/Serving refund/);
     const card = async (headers) =>
       (await server.request("GET", "/a2a/refund/.well-known/agent-card.json", { headers })).text;

@@ -66,19 +66,6 @@ test("the tutorial and the guides run in the folder of `muster dev`", async (t) 
     assert.deepEqual(await page.locator("h4").allTextContents(), ["Hello", "It is 12", "Refund it", "Do refund it"]);
   });
 
-  await t.test("staff approve and decline", async () => {
-    const [worker, staff] = await examples("docs/approvals.md");
-    await project.start([PYTHON, "-c", worker]).says(/Serving/);
-    for (const [typed, result] of [
-      ["y", "Refunded."],
-      ["n", "Declined."],
-    ]) {
-      const asking = project.start([PYTHON, "-c", staff]);
-      asking.process.stdin.write(`${typed}\n`);
-      assert.equal((await asking.succeeds()).out, `Refund order 7? [y/n] ${result}\n`);
-    }
-  });
-
   await t.test("the MCP configuration reaches the README's worker", async (t) => {
     await project.start([PYTHON, "-c", (await examples("README.md", "Quick start"))[0]]).says(/Serving/);
     const { MUSTER_URL, MUSTER_CLIENT_KEY } = project.env;

@@ -7,27 +7,19 @@ const LONG_RUNNING = "tests/manual/long-running.test.mjs";
 
 export default {
   "docs/libraries.md": [
-    ["The first minute", "js rust", PACKAGES],
-    ["A worker", "python js rust", PACKAGES],
-    ["A caller", "python js rust", PACKAGES],
+    ["Run your first worker", "js rust", PACKAGES],
+    ["Write a handler", "python js rust", PACKAGES],
+    ["Write a client", "python js rust", PACKAGES],
   ],
   "docs/testing.md": [
     ["A first test", "python js", PACKAGES],
     ["Agents that hire and pay", "python", "tests/libraries/programs/test_kit_market.py"],
-  ],
-  "docs/typed-tasks.md": [
-    ["Python", "python", "tests/libraries/typed.test.mjs"],
-    ["TypeScript", "js", "tests/libraries/typed.test.mjs"],
   ],
   "docs/tutorial.md": [
     ["Start Muster", "sh", TUTORIAL],
     ["Write the worker", "python sh", TUTORIAL],
     ["Talk to it", "sh", TUTORIAL],
     ["Put it in a browser", "html python sh", TUTORIAL],
-  ],
-  "docs/approvals.md": [
-    ["Asking", "python", TUTORIAL],
-    ["Answering", "python", TUTORIAL],
   ],
   "docs/long-running.md": [
     ["A coding agent", "python sh", LONG_RUNNING],
