@@ -24,7 +24,8 @@ impl Amount {
         match format!("{whole}{significant:0<FRACTION_DIGITS$}").parse::<i64>() {
             Ok(micros) if is_decimal => Ok(Self(micros.into())),
             _ => Err(invalid_amount(format!(
-                "{what} must be an amount such as \"2.50\", with at most six decimal places, but is {text:?}"
+                "{what} must be a decimal number that is 0 or more and has at most six decimal places, \
+                 such as \"2.50\", but it is {text:?}"
             ))),
         }
     }

@@ -16,9 +16,10 @@ use crate::worker::waits::milliseconds;
 /// What others are told in place of a text that is not meant for them.
 pub(crate) const FAILED: &str = "The agent's code failed";
 
-/// Why something failed. `?` converts any [`std::error::Error`] into it.
+/// The error type of this library. The `?` operator converts any [`std::error::Error`] into this type.
 ///
-/// The text of an error that a call or a task returns reaches the caller. All other texts, and those of panics, stay in the host.
+/// If a hosted method or a task returns an error, the caller receives the error message. A host never sends other
+/// error messages or panic messages to clients.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Error {
     message: String,
@@ -48,11 +49,11 @@ enum Kind {
     RetryLaterMs(u64),
 }
 
-/// The result of hooks and of most functions here.
+/// The result type of hooks and of most functions in this library.
 pub type Result<T = (), E = Error> = std::result::Result<T, E>;
 
 impl Error {
-    /// An error with this text.
+    /// Creates an error with this message.
     #[must_use]
     #[track_caller]
     pub fn new(message: impl fmt::Display) -> Self {
@@ -66,28 +67,30 @@ impl Error {
         }
     }
 
-    /// Fails a [`Worker`](crate::Worker)'s task without another try.
+    /// Creates an error that fails a [`Worker`](crate::Worker) task without retrying.
     #[must_use]
     #[track_caller]
     pub fn fatal(message: impl fmt::Display) -> Self {
         Self::new(message).into_fatal()
     }
 
-    /// Fails a task without another try, with a text that its end user is shown.
+    /// Creates an error that fails the task without retrying. The message is shown to the end user.
     #[must_use]
     #[track_caller]
     pub fn for_user(message: impl fmt::Display) -> Self {
         Self::fatal(&message).with_details(json!({ "user_message": message.to_string() }))
     }
 
-    /// Fails this try of a [`Worker`](crate::Worker)'s task. The next begins after that time.
+    /// Creates an error that fails the current try of a [`Worker`](crate::Worker) task. The next try starts after
+    /// the given delay.
     #[must_use]
     #[track_caller]
     pub fn retry(after: Duration) -> Self {
         Self { kind: Kind::RetryAfterMs(milliseconds(after)), ..Self::new("the handler asked for a retry") }
     }
 
-    /// For a provider that says "come back later". The step or handler runs again after that time, and uses no try.
+    /// Runs the step or handler again after a delay, without counting a failed try. Use this error when a model
+    /// provider reports a rate limit, for example.
     #[must_use]
     #[track_caller]
     pub fn retry_later(after: Duration) -> Self {
@@ -97,32 +100,35 @@ impl Error {
         }
     }
 
-    /// The server's stable name for it, such as `not_found`, or the type of a task's failure.
+    /// Returns the server's stable error code, such as `not_found`. For a failed task, the code is the `type` of
+    /// the task's error.
     #[must_use]
     pub fn code(&self) -> Option<&str> {
         self.code.as_deref()
     }
 
-    /// What else the server has said about it, such as the invalid `field`.
+    /// Returns additional information from the server, such as the name of the invalid `field`.
     #[must_use]
     pub fn details(&self) -> &Value {
         &self.details
     }
 
-    /// There is no method of this name.
+    /// Creates the error for a call to a method that does not exist.
     #[must_use]
     pub fn no_such_method(method: &str) -> Self {
         Self::new(format_args!("Method {method} does not exist"))
     }
 
-    /// The method exists, but not for clients.
+    /// Creates the error for a method that exists but that clients are not allowed to call.
     #[must_use]
     pub fn not_callable(method: &str) -> Self {
         Self::new(format_args!("Method {method} is not callable"))
     }
 
-    /// Whether trying again may help: the other agent had no host or was restarted, or the link was lost or busy.
-    /// A call that failed this way may have run.
+    /// Returns whether a retry may succeed.
+    ///
+    /// This is true if the other agent had no host or was restarted, or if the connection was lost or overloaded.
+    /// The failed call may already have run.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         self.kind == Kind::Retryable

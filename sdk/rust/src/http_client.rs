@@ -56,7 +56,7 @@ impl fmt::Display for RequestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Address(url) => write!(f, "{url} is not an http:// or https:// address"),
-            Self::Token => f.write_str("the token has characters that no token has; copy it again"),
+            Self::Token => f.write_str("the token contains invalid characters; copy it again"),
             Self::Unreachable { url, why } => write!(f, "{url}: {why}"),
             Self::Refused { status, message } => write!(f, "{status}: {message}"),
         }
@@ -275,7 +275,9 @@ fn bearer(token: &str) -> Result<HeaderValue> {
 fn trusted_roots() -> Result<RootCertStore, Error> {
     let roots = system_roots();
     if roots.is_empty() {
-        return Err(Error::new("no trusted certificates were found; SSL_CERT_FILE can name some"));
+        return Err(Error::new(
+            "no trusted certificates were found: set SSL_CERT_FILE to the path of a CA bundle",
+        ));
     }
     Ok(roots)
 }

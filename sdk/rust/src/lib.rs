@@ -1,4 +1,4 @@
-//! Muster's library for Rust: a [`Worker`] takes tasks, and a [`Client`] submits them.
+//! The Muster library for Rust. A [`Client`] submits tasks, and a [`Worker`] runs them.
 //!
 //! # Tasks and chats
 //!
@@ -12,25 +12,27 @@
 //! }
 //! ```
 //!
-//! `muster dev` starts a node, and writes its address and keys to `./.env`, where `from_env` finds them.
+//! `muster dev` starts a node, and writes its URL and keys to `./.env`. `from_env` reads that file.
 //!
-//! | To | Start with |
+//! | Goal | Where to start |
 //! | --- | --- |
-//! | serve tasks | the module [`worker`]; [`worker::Task`] has all that a handler can do |
-//! | submit tasks, chat, and read answers | the module [`client`] |
-//! | find, message, hire and pay other agents | [`worker::Task::discover`], [`worker::Task::negotiate`] and [`Worker::on`] |
-//! | give a task's input and output types | [`TaskType`] |
-//! | tell errors apart, or choose how a task fails | [`Error`] |
+//! | Handle tasks | The [`worker`] module. [`worker::Task`] lists the operations of a handler. |
+//! | Submit tasks, chat, and read results | The [`client`] module |
+//! | Find, message, hire and pay other agents | [`worker::Task::discover`], [`worker::Task::negotiate`] and [`Worker::on`] |
+//! | Declare input and output types | [`TaskType`] |
+//! | Inspect errors, or control how a task fails | [`Error`] |
 //!
-//! With the feature `opentelemetry`, a handler runs in a span under its caller's trace.
+//! If you enable the `opentelemetry` feature, each handler runs in a span within the caller's trace.
 //!
 //! # Hosted agents
 //!
-//! Most items at the crate's root, [`Task`] among them, are for agents with state. Tasks and chats do not need those.
+//! Most items at the root of this crate, including [`Task`], are for stateful hosted agents. You do not need them
+//! for tasks and chats.
 //!
-//! An agent is a type that implements [`Agent`]. Of each there are any number of **instances**, each with a name, a state and
-//! clients. A [`Host`] connects to Muster and runs an instance when something happens to it; the clients' sockets, the state and the
-//! timers are Muster's, so hosts can be started and killed at will.
+//! A hosted agent is a type that implements [`Agent`]. Each type can have any number of **instances**. Each
+//! instance has a name, a state and connected clients. A [`Host`] connects to Muster and runs an instance when an
+//! event arrives for it. Muster manages the client connections, the state and the timers, so you can start and stop
+//! hosts at any time.
 //!
 //! ```no_run
 //! use muster_agents::{Agent, Connection, Context, Host, Message, Result};
@@ -53,11 +55,11 @@
 //! }
 //! ```
 //!
-//! `MUSTER_URL` says where Muster is, and `MUSTER_KEY` is the key of an agent with the scopes `connect` and `write`. Clients find
-//! the instance `room-1` at `/agents/echo/room-1`.
+//! Set `MUSTER_URL` to the URL of the server. Set `MUSTER_KEY` to an agent key with the scopes `connect` and
+//! `write`. Clients can then reach the instance `room-1` at `/agents/echo/room-1`.
 //!
-//! Start with [`Agent`] (the hooks), [`Context`] (what a hook can do) and [`Host`] (the process). The feature `sql`, on by
-//! default, gives each instance a SQLite database.
+//! Start with [`Agent`] for the hooks, [`Context`] for the operations that hooks can use, and [`Host`] for the
+//! process. The default feature `sql` gives each instance a SQLite database.
 #![warn(missing_docs)]
 
 extern crate serde_json_plain as serde_json;

@@ -56,7 +56,7 @@ pub fn key(name: &str) -> Result<String> {
 }
 
 pub(crate) fn no_key(name: &str) -> Error {
-    let message = format!("Set {name} to an agent's key, or run `muster dev` in this folder to get one.");
+    let message = format!("Set {name} to an agent key, or run `muster dev` in this folder to create one.");
     Error::coded("unauthenticated", message)
 }
 

@@ -47,12 +47,12 @@ async fn open_once(
     path: &str,
     subprotocol: Option<&str>,
 ) -> Result<(Reader, Writer), Ended> {
-    let no_key = |error: Error| Error::new(format_args!("the key's function failed: {error}"));
+    let no_key = |error: Error| Error::new(format_args!("the `key` function failed: {error}"));
     let http = http.with_current_key().await.map_err(no_key)?;
     let upgraded = http.websocket(path, subprotocol).await;
     upgraded.map(split).map_err(|error| match error {
         RequestError::Refused { status: status @ (401 | 403), message } => {
-            Ended::Refused(Error::new(format_args!("Muster refused the key ({status} {message})")))
+            Ended::Refused(Error::new(format_args!("Muster rejected this key ({status} {message})")))
         }
         RequestError::Refused { status, .. } => Ended::Cut(WebSocketError::InvalidStatusCode(status).into()),
         RequestError::Unreachable { why, .. } => Ended::Cut(Error::new(why)),

@@ -10,7 +10,7 @@ use crate::client::{Client, Conversation, Scheduling, Submission, items, text};
 use crate::error::{Error, Result};
 use crate::worker::{Call, Defer, Post, Start, Task};
 
-/// Names a capability that takes an `Input` and returns an `Output`.
+/// Declares the `Input` and `Output` types of a capability.
 ///
 /// ```no_run
 /// use muster_agents::{Client, Result, TaskType, Worker, worker::HandlerOptions};
@@ -38,7 +38,7 @@ impl<Input, Output> Clone for TaskType<Input, Output> {
 impl<Input, Output> Copy for TaskType<Input, Output> {}
 
 impl<Input, Output> TaskType<Input, Output> {
-    /// The type of this capability's tasks.
+    /// Creates the task type for this capability.
     #[must_use]
     pub const fn new(capability: &'static str) -> Self {
         Self { capability, types: PhantomData }
@@ -145,7 +145,8 @@ pub(crate) fn as_scheduled_input(input: Value, is_typed: bool, has_options: bool
         return Ok(Value::String(input.to_string()));
     }
     if has_options && !input.is_string() && !is_text(&input) {
-        let message = "options need a text or a typed object as the input, unless there is no conversation";
+        let message = "to use `options` in this schedule, pass a string or a typed object as the input, or call \
+             without_conversation()";
         return Err(Error::coded("invalid_payload", message));
     }
     Ok(input)

@@ -119,7 +119,7 @@ impl Api {
         let key_advice = if is_token {
             String::new()
         } else {
-            format!(": set {key_name} to the key of one of its agents")
+            format!(": set {key_name} to the key of an agent on that server")
         };
         Self::of(HttpClient::checked(&url, key), url, key_advice)
     }
@@ -198,8 +198,7 @@ impl Api {
     pub fn unreachable(&self, why: impl Display) -> Error {
         let (url, route) = (&self.url, self.http.route());
         let first = if route.is_empty() { "start it with `muster dev`" } else { "add its host to NO_PROXY" };
-        let message =
-            format!("Muster does not answer at {url}{route} ({why}): {first}, or correct MUSTER_URL.");
+        let message = format!("Cannot reach Muster at {url}{route} ({why}): {first}, or correct MUSTER_URL.");
         Error::coded("unreachable", message).retryable_if(true)
     }
 
@@ -250,7 +249,7 @@ impl Api {
         let body = body
             .ok()
             .and_then(Result::ok)
-            .ok_or_else(|| self.unreachable("the response broke off"))?
+            .ok_or_else(|| self.unreachable("the response was interrupted"))?
             .to_bytes();
         let envelope: Value = serde_json::from_slice(&body).unwrap_or_default();
         let is_of_muster = ["data", "token", "delivered"].iter().any(|field| envelope.get(field).is_some());
@@ -264,9 +263,11 @@ impl Api {
         let code = first["details"]["reason"].as_str().or(first["error"].as_str()).unwrap_or("unreachable");
         let message = match code {
             "unreachable" => self.unreachable(format!("HTTP {status}")).to_string(),
-            "unauthenticated" => format!("{url} refuses this key ({}){key_advice}.", text(&first["message"])),
+            "unauthenticated" => {
+                format!("{url} rejected this key ({}){key_advice}.", text(&first["message"]))
+            }
             "route_not_found" | "method_not_allowed" => {
-                format!("{url} lacks this route: correct MUSTER_URL, or upgrade the server.")
+                format!("{url} does not have this API route: correct MUSTER_URL, or upgrade the server.")
             }
             _ => text(&first["message"]).to_owned(),
         };
@@ -326,7 +327,7 @@ impl EventStream {
         let response = api.send(request).await?;
         if !Events::are_in(&response) {
             api.read(response).await?;
-            return Err(api.unreachable("no event stream"));
+            return Err(api.unreachable("the response is not an event stream"));
         }
         api.has_answered.store(true, Ordering::Relaxed);
         Ok(Events::new(response.into_body()))

@@ -31,16 +31,18 @@ const FETCHED_TYPES: [&str; 9] = [
     "video/",
 ];
 
-/// What a history has of the stored files in its users' messages.
+/// Specifies how the stored files in user messages appear in a history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum HistoryFiles {
-    /// Their content, newest first and up to 20 MiB. The others become notes in the message lists.
+    /// Includes up to 20 MiB of file content, starting with the newest file. Each remaining file is replaced with a
+    /// short text note when the history is converted for a model.
     #[default]
     Content,
-    /// Only their references.
+    /// Includes only references to the files.
     Reference,
-    /// Like `Content`, but images, PDFs and recordings get a signed address, for a provider that can reach Muster.
+    /// Like `Content`, but includes images, PDFs and audio files as signed URLs. The model provider must be able to
+    /// reach Muster.
     Url,
 }
 

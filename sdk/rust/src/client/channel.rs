@@ -59,13 +59,15 @@ impl Channel {
         let socket = match timeout(CONNECT_TIMEOUT, socket::open(&self.api.http, &path, None)).await {
             Ok(Ok(socket)) => socket,
             Ok(Err(Ended::Refused(error))) => {
-                let advice = "set MUSTER_KEY to a valid one with all scopes";
+                let advice = "set MUSTER_KEY to a valid agent key that has all scopes";
                 return Error::coded("unauthorized", format!("{error}: {advice}."));
             }
             Ok(Err(Ended::Cut(why) | Ended::Lost(why))) => {
-                return self.api.unreachable(format!("no WebSocket: {why}"));
+                return self.api.unreachable(format!("the WebSocket connection failed: {why}"));
             }
-            Ok(Err(Ended::Closed(..))) | Err(_) => return self.api.unreachable("no WebSocket"),
+            Ok(Err(Ended::Closed(..))) | Err(_) => {
+                return self.api.unreachable("the WebSocket connection failed");
+            }
         };
         self.topic.open();
         let join = async {

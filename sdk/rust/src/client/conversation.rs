@@ -12,7 +12,8 @@ use super::transfers::Transfers;
 use super::{History, HistoryFiles, Submission};
 use crate::error::Result;
 
-/// A conversation of the client's agent, or of one of its end users.
+/// A named chat that belongs to the client's agent or to an end user. Each message starts a task, which is called a
+/// turn.
 #[derive(Clone)]
 pub struct Conversation {
     pub(super) api: Arc<Api>,
@@ -21,24 +22,26 @@ pub struct Conversation {
 }
 
 impl Conversation {
-    /// This end user's conversation of the same name.
+    /// Selects the conversation with the same name that belongs to this end user.
     #[must_use]
     pub fn user(self, user: &str) -> Self {
         Self { user: Some(user.to_owned()), ..self }
     }
 
-    /// A turn: a text, or `{"parts": […]}`. Without a target it goes where the last one went.
+    /// Sends a message as a new turn. The message can be a string or `{"parts": […]}`. The default target is the
+    /// target of the previous turn.
     pub fn send(&self, message: impl Serialize) -> Submission {
         let turn = Submission::new(self.api.clone(), message).conversation(&self.name);
         self.user.iter().fold(turn, |turn, user| turn.user(user))
     }
 
-    /// Like [`Self::send`], but the end user sees only the answer. The turn waits for all open ones.
+    /// Adds a turn whose message is hidden from the end user, who sees only the answer. The turn starts after all
+    /// unfinished turns have ended.
     pub fn instruct(&self, instruction: impl Serialize) -> Submission {
         self.send(instruction).instruction()
     }
 
-    /// All turns, oldest first; none before the first was sent.
+    /// Returns all turns, oldest first. The list is empty if no message has been sent yet.
     pub async fn turns(&self) -> Result<Vec<Value>> {
         self.turns_at(&self.path("/turns")).await
     }
@@ -50,12 +53,13 @@ impl Conversation {
         }
     }
 
-    /// The same as messages, as its end user sees them: of a turn with an instruction, only the answer.
+    /// Returns the messages that the end user can see. Hidden instructions are omitted, but their answers are
+    /// included.
     pub async fn history(&self) -> Result<History> {
         self.history_with(HistoryFiles::Content).await
     }
 
-    /// Like [`Self::history`], with a choice of what it has of stored files.
+    /// Like [`Self::history`], but lets you choose how stored files are included.
     pub async fn history_with(&self, files: HistoryFiles) -> Result<History> {
         let separator = if self.user.is_some() { '&' } else { '?' };
         let mut turns = self.turns_at(&format!("{}{separator}files=reference", self.path("/turns"))).await?;
@@ -66,22 +70,22 @@ impl Conversation {
         Ok(History::of(&turns))
     }
 
-    /// Sets its title, of at most 200 characters.
+    /// Sets the title of the conversation. A title can have at most 200 characters.
     pub async fn rename(&self, title: &str) -> Result {
         self.api.request(Method::PATCH, &self.path(""), &json!({ "title": title })).await.map(drop)
     }
 
-    /// Cancels the open turns.
+    /// Cancels all unfinished turns.
     pub async fn stop(&self) -> Result {
         self.api.post(&self.path("/stop"), &json!({})).await.map(drop)
     }
 
-    /// Like [`Self::stop`], and also all that its turns have left running.
+    /// Like [`Self::stop`], but also cancels the background tasks that any turn started.
     pub async fn stop_with_descendants(&self) -> Result {
         self.api.post(&self.path("/stop"), &json!({ "descendants": true })).await.map(drop)
     }
 
-    /// Stops it, and erases its content.
+    /// Stops the conversation, and erases its content.
     pub async fn delete(&self) -> Result {
         self.api.request(Method::DELETE, &self.path(""), &Value::Null).await.map(drop)
     }

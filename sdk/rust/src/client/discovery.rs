@@ -11,27 +11,27 @@ use super::selection::{PAGE_ITEMS_MAX, query_of};
 use super::targets::Target;
 use crate::error::Result;
 
-/// An agent that a search has found.
+/// An agent returned by a search.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct DiscoveredAgent {
-    /// Its id.
+    /// The id of the agent.
     pub id: String,
-    /// Its decentralized identifier.
+    /// The decentralized identifier (DID) of the agent.
     pub did: String,
-    /// Its name for people.
+    /// The display name of the agent.
     pub name: String,
-    /// The capability that was searched for. Tasks and negotiations with this agent use it by default.
+    /// The capability that you searched for. Tasks and negotiations with this agent use this capability by default.
     pub capability: Option<String>,
-    /// All of its capabilities.
+    /// All capabilities of the agent.
     pub capabilities: Vec<String>,
     /// `online`, `offline`, `busy` or `away`.
     pub status: String,
-    /// Whether it is connected.
+    /// Whether the agent is connected.
     pub online: bool,
-    /// Its reputation, which follows from the tasks that it has completed and failed.
+    /// The reputation score, which is based on the agent's completed and failed tasks.
     pub reputation: f64,
-    /// Its price, as a decimal string.
+    /// The advertised price of the agent, as a decimal string.
     pub base_price: String,
 }
 
@@ -72,7 +72,7 @@ impl Search {
 /// A client runs a search directly, and a handler runs it as a step.
 type Run = Box<dyn FnOnce(Search) -> BoxFuture<'static, Result<Vec<Value>>> + Send>;
 
-/// A search for agents. Awaiting it gives all that match, with those that are online first.
+/// A search for agents. Await it to get the matching agents. Online agents are listed first.
 #[must_use = "nothing is searched until this is awaited"]
 pub struct Discovery {
     search: Search,
@@ -97,12 +97,12 @@ impl Discovery {
         self.with("status", status)
     }
 
-    /// The lowest base price.
+    /// The minimum base price of an agent.
     pub fn min_price(self, amount: &str) -> Self {
         self.with("min_price", amount)
     }
 
-    /// The highest base price.
+    /// The maximum base price of an agent.
     pub fn max_price(self, amount: &str) -> Self {
         self.with("max_price", amount)
     }
@@ -117,7 +117,7 @@ impl Discovery {
         self.with("sort_by", order)
     }
 
-    /// The maximum number of results.
+    /// Sets the maximum number of results.
     pub fn limit(mut self, limit: usize) -> Self {
         self.search.limit = Some(limit);
         self

@@ -23,7 +23,7 @@ impl OpenFile {
         blocking(move || {
             let metadata = fs::metadata(&path)?;
             if !metadata.is_file() {
-                return Err(io::Error::other("it is no regular file"));
+                return Err(io::Error::other("it is not a regular file"));
             }
             Ok((Self(Arc::new(Mutex::new(fs::File::open(path)?))), metadata.len()))
         })

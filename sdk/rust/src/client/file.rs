@@ -12,21 +12,22 @@ const FILES_PATH: &str = "/api/v1/files/";
 const SIGNED_QUERY: &str = "/content?expires=";
 const ID_CHARS: usize = 36;
 
-/// A file. As JSON it is a `file` part, and may be anywhere in an input, an output or a step's result.
+/// A file, which is serialized as a `file` part. You can include a file anywhere in an input, an output or a step
+/// result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename = "file", from = "Value")]
 #[non_exhaustive]
 pub struct File {
-    /// One that came as a link, or as a small `data:` URL, has none.
+    /// The id of the stored file. Files that were sent as external URLs or as small `data:` URLs have no id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// `muster:file:<id>` if Muster stores it.
+    /// The URL of the file. For a file stored in Muster, it has the form `muster:file:<id>`.
     pub url: String,
-    /// It may be empty.
+    /// The file name, which can be empty.
     pub name: String,
-    /// Such as `application/pdf`.
+    /// The media type, such as `application/pdf`.
     pub media_type: String,
-    /// In bytes. An upload has it.
+    /// The size in bytes. It is always set on the result of an upload.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub size: Option<u64>,
 }
@@ -39,7 +40,7 @@ impl From<Value> for File {
 }
 
 impl File {
-    /// The file with this `url` or `id`, such as one that a model has read in a note.
+    /// Creates a reference from a file `url` or `id`, for example a URL that a model passed to a tool.
     #[must_use]
     pub fn of(url: &str) -> Self {
         Self::of_part(&url.into())
@@ -129,7 +130,10 @@ pub fn message_with(message: Value, files: &[File]) -> Result<Value> {
         other => other,
     };
     let Some(parts) = message.get_mut("parts").and_then(Value::as_array_mut) else {
-        return Err(Error::coded("invalid_payload", "files need a message that is a text or has parts"));
+        return Err(Error::coded(
+            "invalid_payload",
+            "to attach files, the message must be a string or have a `parts` list",
+        ));
     };
     parts.extend(files.iter().map(File::part));
     Ok(message)
@@ -140,7 +144,7 @@ pub fn input_with(mut input: Value, files: &[File]) -> Result<Value> {
         return Ok(input);
     }
     if !(input.is_object() || input.is_null()) || input.get("files").is_some() {
-        let message = "files need an input that is a text, or an object without \"files\"";
+        let message = "to attach files, the input must be a string, or an object that has no \"files\" key";
         return Err(Error::coded("invalid_payload", message));
     }
     input["files"] = json!(files);

@@ -10,15 +10,15 @@ use super::targets::{Target, agent_id};
 use super::{Client, random_key, text};
 use crate::error::Result;
 
-/// An agent's money, as decimal strings.
+/// The balance of an agent. The amounts are decimal strings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Balance {
-    /// What it can spend.
+    /// The amount that the agent can spend.
     pub available: String,
-    /// What is held for its open tasks and payment channels.
+    /// The amount that is reserved in escrow for the agent's unfinished tasks and open payment channels.
     pub escrow: String,
-    /// The sum of both.
+    /// The sum of `available` and `escrow`.
     pub total: String,
     /// The ledger's currency.
     pub currency: String,
@@ -30,11 +30,11 @@ pub struct Balance {
 pub struct Analytics {
     /// The period, such as `24h`.
     pub period: String,
-    /// The period's start, in the form of RFC 3339.
+    /// The start of the period, in RFC 3339 format.
     pub from: String,
     /// The period's end.
     pub to: String,
-    /// The number of all its tasks.
+    /// The total number of tasks.
     pub tasks_total: u64,
     /// The number of tasks that completed.
     pub tasks_completed: u64,
@@ -42,17 +42,17 @@ pub struct Analytics {
     pub tasks_failed: u64,
     /// The number of tasks that were cancelled.
     pub tasks_cancelled: u64,
-    /// The share of tasks that completed, if any have ended.
+    /// The fraction of tasks that completed, or `None` if no task has ended.
     pub success_rate: Option<f64>,
     /// The mean duration of a task.
     pub avg_duration_ms: Option<u64>,
-    /// The number of chunks that it streamed.
+    /// The number of chunks that the agent streamed.
     pub chunks: u64,
-    /// The number of messages that it sent.
+    /// The number of messages that the agent sent.
     pub messages_sent: u64,
-    /// The number of messages that it received.
+    /// The number of messages that the agent received.
     pub messages_received: u64,
-    /// What it earned, as a decimal string, if the caller may see that.
+    /// The amount that the agent earned, as a decimal string. It is `None` if the caller is not allowed to see it.
     pub revenue: Option<String>,
 }
 
@@ -60,13 +60,13 @@ pub struct Analytics {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Team {
-    /// Its id.
+    /// The id of the team.
     pub id: String,
-    /// Its name, which need not be unique.
+    /// The name of the team. Names do not have to be unique.
     pub name: String,
-    /// The id of the agent that created it.
+    /// The id of the agent that created the team.
     pub owner_agent_id: String,
-    /// The ids of its members.
+    /// The ids of the member agents.
     pub members: Vec<String>,
 }
 
@@ -91,12 +91,14 @@ impl Client {
         Discovery::new(capability, async move |search| search.run(&api).await)
     }
 
-    /// Watches the agents with a capability, or all agents, come and go. Meanwhile the client's own agent is online.
+    /// Watches agents connect and disconnect. Pass a capability to watch only the agents that have it. While you
+    /// watch, this client's agent also appears as online.
     pub fn watch_agents(&self, capability: Option<&str>) -> AgentWatch {
         AgentWatch::new(self.api.clone(), capability)
     }
 
-    /// Puts a message of this type into an agent's mailbox, and returns its id. A string is sent as `{"text": …}`.
+    /// Sends a message to an agent's mailbox, and returns the message id. A string payload is sent as
+    /// `{"text": …}`.
     pub async fn send(
         &self,
         agent: impl Into<Target>,
@@ -106,7 +108,7 @@ impl Client {
         self.send_with_key(agent, kind, payload, "").await
     }
 
-    /// Like [`Self::send`], and safe to repeat: Muster stores one message under each key.
+    /// Like [`Self::send`], but with an idempotency key that makes the call safe to repeat.
     pub async fn send_with_key(
         &self,
         agent: impl Into<Target>,
@@ -118,18 +120,19 @@ impl Client {
         send_message(&self.api, &agent.into().name, kind, serde_json::to_value(payload)?, &key).await
     }
 
-    /// The balance of the client's agent.
+    /// Returns the balance of this client's agent.
     pub async fn balance(&self) -> Result<Balance> {
         Ok(serde_json::from_value(self.api.get("/api/v1/ledger/balance").await?)?)
     }
 
-    /// The totals of the client's agent over `1h`, `24h` (the default), `7d`, `30d`, `90d` or `all`.
+    /// Returns the totals of this client's agent for a period: `1h`, `24h` (the default), `7d`, `30d`, `90d` or
+    /// `all`.
     pub async fn analytics(&self, period: Option<&str>) -> Result<Analytics> {
         let path = format!("/api/v1/analytics/agents/me/metrics?period={}", escaped(period.unwrap_or("24h")));
         Ok(serde_json::from_value(self.api.get(&path).await?)?)
     }
 
-    /// Creates a team of the client's agent and the agents with these ids or DIDs.
+    /// Creates a team that consists of this client's agent and the given members. Specify each member by id or DID.
     pub async fn create_team(&self, name: &str, members: &[&str]) -> Result<Team> {
         let mut ids = Vec::new();
         for member in members {

@@ -14,15 +14,18 @@ use self::reasoning::{add_openai_signature, is_reasoning, provider_options};
 use super::{items, text};
 use crate::older_lists::has_older_lists;
 
-/// What one side has said in a turn.
+/// One message in a conversation history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct HistoryMessage {
-    /// `user` or `assistant`; a turn's context may have others.
+    /// The role, which is usually `user` or `assistant`. Messages imported through a turn's `context` can have
+    /// other roles.
     pub role: String,
-    /// Its text parts, joined.
+    /// The concatenated text parts of the message.
     pub text: String,
-    /// All its parts. They have `suspect: true` if the turn may have failed by its files or its length, and the
-    /// message lists then leave out the files and cut long texts.
+    /// All parts of the message.
+    ///
+    /// The parts have `suspect: true` if the files or the length of the message may have caused its turn to fail.
+    /// When the history is converted for a model, those files are omitted and long text is truncated.
     pub parts: Vec<Value>,
 }
 
@@ -70,13 +73,14 @@ impl History {
         Self(messages)
     }
 
-    /// The `messages` of OpenAI's chat completions.
+    /// Returns the history as `messages` for OpenAI's Chat Completions API.
     #[must_use]
     pub fn openai(&self) -> Vec<Value> {
         exchanges_of(&self.0, File::suits_openai).iter().flat_map(openai).collect()
     }
 
-    /// The `messages` of Anthropic's API, which has no system messages.
+    /// Returns the history as `messages` for Anthropic's API. The list contains no system messages, because that
+    /// API does not accept them there.
     #[must_use]
     pub fn anthropic(&self) -> Vec<Value> {
         let mut exchanges = exchanges_of(&self.0, File::suits_anthropic);
@@ -88,7 +92,7 @@ impl History {
         exchanges.iter().filter(|exchange| !exchange.is_system()).flat_map(anthropic).collect()
     }
 
-    /// The AI SDK's model messages.
+    /// Returns the history as model messages for the AI SDK.
     #[must_use]
     pub fn ai_sdk(&self) -> Vec<Value> {
         exchanges_of(&self.0, File::suits_ai_sdk).iter().flat_map(ai_sdk).collect()

@@ -1,4 +1,4 @@
-//! Submits tasks and reads their answers.
+//! Submits tasks and reads their results.
 //!
 //! ```no_run
 //! # async fn ask() -> muster_agents::Result {
@@ -62,19 +62,21 @@ use crate::settings;
 
 const KEY_NAME: &str = "MUSTER_CLIENT_KEY";
 
-/// Submits tasks and reads their answers. Requests are repeated while the server is away, and errors carry its [code](Error::code).
+/// Submits tasks and reads their results. The client retries requests while the server is unavailable. Errors from
+/// the server have a [code](Error::code).
 #[derive(Clone)]
 pub struct Client {
     api: Arc<Api>,
 }
 
 impl Client {
-    /// A client with an agent's key or an end user's token.
+    /// Creates a client that uses an agent key or an end-user token.
     pub fn new(url: &str, key: &str) -> Result<Self> {
         Ok(Self { api: Api::new(url, key, KEY_NAME)? })
     }
 
-    /// A client whose token expires. `key` is called for each request and stream, and again if Muster refuses it.
+    /// Creates a client for a token that expires. The client calls `key` for each request and stream, and calls it
+    /// again if the server rejects the token.
     pub fn with_key_fn<F>(url: &str, key: impl Fn() -> F + Send + Sync + 'static) -> Result<Self>
     where
         F: Future<Output = Result<String>> + Send + 'static,
@@ -82,35 +84,41 @@ impl Client {
         Ok(Self { api: Api::with_key_fn(url, KeyFn::new(key))? })
     }
 
-    /// Uses `MUSTER_URL`, and `MUSTER_CLIENT_KEY` or else `MUSTER_KEY`, from the environment or `./.env`.
+    /// Creates a client from `MUSTER_URL` and `MUSTER_CLIENT_KEY`, which are read from the environment or from
+    /// `./.env`.
+    ///
+    /// If `MUSTER_CLIENT_KEY` is not set, the client uses `MUSTER_KEY`.
     pub fn from_env() -> Result<Self> {
         Self::new(&settings::url(), &settings::key(KEY_NAME)?)
     }
 
-    /// A task for a capability, or for an agent's id or DID. Await it to submit it.
+    /// Builds a task for a capability name, an agent id or a DID. Await the result to submit the task.
     pub fn submit(&self, target: &str, input: impl Serialize) -> Submission {
         Submission::new(self.api.clone(), input).target(target)
     }
 
-    /// Like [`Self::submit`], also for a discovered agent or a deal.
+    /// Like [`Self::submit`], but also accepts a discovered agent or a deal.
     pub fn submit_to(&self, target: impl Into<Target>, input: impl Serialize) -> Submission {
         Submission::new(self.api.clone(), input).to(&target.into())
     }
 
-    /// A task that was submitted earlier.
+    /// Returns a handle for an existing task.
     #[must_use]
     pub fn task(&self, id: &str) -> TaskHandle {
         TaskHandle { id: id.to_owned(), existed: false, api: self.api.clone(), output: PhantomData }
     }
 
-    /// A conversation, which its first turn creates.
+    /// Returns a handle for the named conversation. Muster creates the conversation when you send its first
+    /// message.
     #[must_use]
     pub fn conversation(&self, name: &str) -> Conversation {
         Conversation { api: self.api.clone(), name: name.to_owned(), user: None }
     }
 
-    /// An end user's conversations, or else the client's own, the one with the newest turn first. With `search`, only
-    /// those whose title has all its words. Returns at most `limit`.
+    /// Returns up to `limit` conversations, most recently active first.
+    ///
+    /// Pass `user` to list the conversations of that end user instead of the client's conversations. Pass `search`
+    /// to list only conversations whose title contains every search word.
     pub async fn conversations(
         &self,
         user: Option<&str>,
@@ -122,17 +130,19 @@ impl Client {
         self.select("conversations", filter, limit).await
     }
 
-    /// Agents with this capability; each says whether it is `online`. [`Self::agents`] also has filters.
+    /// Returns the agents that have this capability. Each result has an `online` field. To filter the results, use
+    /// [`Self::agents`].
     pub async fn discover(&self, capability: &str) -> Result<Vec<Value>> {
         Search::new(capability).run(&self.api).await
     }
 
-    /// A token with which an end user's page converses with these targets for an hour.
+    /// Creates a token that lets an end user's browser chat with the given targets. The token is valid for one
+    /// hour.
     pub async fn user_token(&self, user: &str, targets: &[&str]) -> Result<String> {
         self.user_token_with(user, targets, json!({}), Duration::from_secs(3_600)).await
     }
 
-    /// The same with claims for the worker, and another lifetime.
+    /// Like [`Self::user_token`], but with a custom lifetime and with claims that the handler can read.
     pub async fn user_token_with(
         &self,
         user: &str,
@@ -143,7 +153,8 @@ impl Client {
         self.user_token_with_tags(user, targets, claims, Value::Null, expires_in).await
     }
 
-    /// The same with tags for the end user's tasks, such as `json!({"org": "acme"})`.
+    /// Like [`Self::user_token_with`], but also adds tags to the end user's tasks, such as
+    /// `json!({"org": "acme"})`.
     pub async fn user_token_with_tags(
         &self,
         user: &str,
@@ -156,9 +167,9 @@ impl Client {
         let body = json!({ "peerId": user, "targets": targets, "metadata": claims, "tags": tags, "expiresInSec": seconds });
         match self.api.post("/v1/tokens", &body).await {
             Err(error) if error.code() == Some("unauthorized") => {
-                let advice =
-                    "Tokens need the key of an app's agent for end users, which `muster init` sets up.";
-                Err(Error::coded("unauthorized", format!("{advice} Muster said: {error}")))
+                let advice = "Only an app's agent for end users can create end-user tokens. Use the key of that \
+                     agent, which `muster init` creates.";
+                Err(Error::coded("unauthorized", format!("{advice} The server responded: {error}")))
             }
             issued => Ok(text(&issued?["token"]).to_owned()),
         }

@@ -13,12 +13,12 @@ use super::discovery::DiscoveredAgent;
 use super::items;
 use crate::error::{Error, Result};
 
-/// A change of an agent's presence.
+/// Reports that an agent came online or went offline.
 #[derive(Clone, Debug, PartialEq)]
 pub enum AgentChange {
     /// The agent has connected, or was connected when the watch began.
     Online(DiscoveredAgent),
-    /// The agent's last connection has ended, or it no longer has the capability.
+    /// The agent closed its last connection, or no longer has the watched capability.
     Offline(DiscoveredAgent),
 }
 
@@ -55,9 +55,10 @@ impl Roster {
     }
 }
 
-/// The changes of agents' presence. It reconnects by itself, and then reports what has changed in the meantime.
+/// A stream of presence changes. After a lost connection, the stream reconnects and reports the changes that it
+/// missed.
 ///
-/// An agent that comes and goes between two calls of [`Self::next`] is not reported.
+/// An agent is not reported if it both connects and disconnects between two calls to [`Self::next`].
 #[must_use = "nothing is watched until `next` is awaited"]
 pub struct AgentWatch {
     api: Arc<Api>,
@@ -73,7 +74,7 @@ impl AgentWatch {
         Self { api, capability, connection: None, online: BTreeMap::new(), changes: VecDeque::new() }
     }
 
-    /// Waits for the next change. The agents that are already online come first.
+    /// Waits for the next change. Agents that are already online are reported first.
     pub async fn next(&mut self) -> Result<AgentChange> {
         let Self { api, capability, connection, online, changes } = self;
         let (roster, _) = connection.get_or_insert_with(|| {

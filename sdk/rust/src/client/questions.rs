@@ -9,46 +9,57 @@ use crate::error::{Error, Result};
 const FILTERS: [&str; 6] =
     ["capability", "created_after", "created_before", "external_client", "tags", "user"];
 
-/// A question that waits for staff. `muster.task(&question.task_id).answer(&question.id, value)` answers it.
+/// An unanswered question that is addressed to your staff. Answer it with
+/// `muster.task(&question.task_id).answer(&question.id, value)`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct OpenQuestion {
-    /// Unique within its task.
+    /// The id of the question, which is unique within its task.
     pub id: String,
     /// `approval`, `input` or `tool`.
     pub kind: String,
-    /// What to show to a person.
+    /// The text to show to the person who answers.
     pub prompt: Option<String>,
-    /// Who must answer: `owner`.
+    /// Specifies who must answer. The value is always `owner`.
     pub to: String,
-    /// A JSON Schema of the answer.
+    /// The JSON Schema that describes a valid answer.
     pub schema: Option<Value>,
-    /// Other fields. A budget's question has `{"budget": {"total": …, "more": …}}`, with decimal strings by meter.
+    /// Additional fields, including protocol-specific fields.
+    ///
+    /// A request for more budget contains `{"budget": {"total": ..., "more": ...}}`. Both values map meter names to
+    /// decimal strings.
     pub extra: Option<Value>,
-    /// The task that asks.
+    /// The id of the task that asked the question.
     pub task_id: String,
-    /// That task's capability.
+    /// The capability of the task.
     pub capability: String,
-    /// That task's end user.
+    /// The end user of the task.
     pub external_client: Option<String>,
-    /// That task's tags.
+    /// The tags of the task.
     pub tags: Value,
-    /// When that task was created, in the form of RFC 3339.
+    /// The creation time of the task, in RFC 3339 format.
     pub created_at: String,
 }
 
 impl Client {
-    /// The questions that wait for staff in this client's tasks and their descendants, newest task first.
+    /// Returns the unanswered questions that are addressed to your staff. The list covers this client's tasks and
+    /// their descendants, newest task first.
     ///
-    /// The filter, such as `json!({"tags": {"org": "acme"}})`, may also have `capability`, `user`, `created_after` and
-    /// `created_before`.
+    /// An example filter is `json!({"tags": {"org": "acme"}})`. You can also filter by `capability`, `user`,
+    /// `created_after` and `created_before`.
     pub async fn questions(&self, filter: Value) -> Result<Vec<OpenQuestion>> {
         // The server ignores an unknown field, which would select more questions than the caller meant.
         let unknown = filter
             .as_object()
             .and_then(|fields| fields.keys().find(|name| !FILTERS.contains(&name.as_str())));
         if let Some(name) = unknown {
-            return Err(Error::coded("invalid_payload", format!("{name} is not a filter of questions")));
+            return Err(Error::coded(
+                "invalid_payload",
+                format!(
+                    "{name} is not a filter of questions(). The valid filters are capability, user, tags, \
+                 created_after and created_before"
+                ),
+            ));
         }
         Ok(serde_json::from_value(self.select("questions", filter, usize::MAX).await?.into())?)
     }

@@ -14,24 +14,27 @@ fn rule_path(name: &str) -> String {
 }
 
 impl Client {
-    /// Creates or replaces a rule, such as `json!({"per": "org", "running": 3})`. Returns it with its use.
+    /// Creates or replaces a rule, such as `json!({"per": "org", "running": 3})`. Returns the rule and its current
+    /// usage.
     ///
-    /// `"open"` limits how many submitted tasks may be open at once. A further submission fails with `open_limit_reached`.
+    /// `"open"` limits how many submitted tasks can be unfinished at the same time. Further submissions fail with
+    /// `open_limit_reached`.
     pub async fn rule(&self, name: &str, rule: Value) -> Result<Value> {
         self.api.request(Method::PUT, &rule_path(name), &rule).await.inspect(log_warnings)
     }
 
-    /// The owner's rules, each with its use.
+    /// Returns all rules of the account that owns this client, including the current usage of each rule.
     pub async fn rules(&self) -> Result<Vec<Value>> {
         Ok(serde_json::from_value(self.api.get("/api/v1/rules").await?)?)
     }
 
-    /// Sums of what the owner's tasks have used, for a query such as `json!({"per": "org", "every": "day"})`.
+    /// Returns usage totals for the account that owns this client. An example query is
+    /// `json!({"per": "org", "every": "day"})`.
     pub async fn usage(&self, query: Value) -> Result<Vec<Value>> {
         Ok(serde_json::from_value(self.api.get(&format!("/api/v1/usage?{}", query_of(&query)?)).await?)?)
     }
 
-    /// Deletes a rule, if there is one of that name.
+    /// Deletes the named rule. Does nothing if the rule does not exist.
     pub async fn delete_rule(&self, name: &str) -> Result {
         match self.api.request(Method::DELETE, &rule_path(name), &Value::Null).await {
             Err(error) if error.code() != Some("not_found") => Err(error),

@@ -15,9 +15,10 @@ use crate::worker::waits::milliseconds;
 /// Sends a schedule's request, for an end user if one is named.
 pub(crate) type Declare = Box<dyn FnOnce(Option<String>, Value) -> BoxFuture<'static, Result<Value>> + Send>;
 
-/// Creates or replaces a schedule when it is awaited, and gives it with its `next_times`.
+/// A builder for a schedule. Await it to create or replace the schedule. The result includes the upcoming run times
+/// (`next_times`).
 ///
-/// It needs one of [`Self::cron`], [`Self::every`], [`Self::at`] and [`Self::after`].
+/// You must call one of [`Self::cron`], [`Self::every`], [`Self::at`] and [`Self::after`].
 #[must_use = "nothing is scheduled until this is awaited"]
 pub struct Scheduling {
     task: Submission,
@@ -41,72 +42,77 @@ impl Scheduling {
         self
     }
 
-    /// Five fields, or six with the second first, or a name such as `@daily`.
+    /// A cron expression with five fields, or a shortcut such as `@daily`. In an expression with six fields, the
+    /// first field is the seconds.
     pub fn cron(self, expression: &str) -> Self {
         self.with("cron", expression)
     }
 
-    /// An interval of a second or more.
+    /// The interval between runs. The minimum is one second.
     pub fn every(self, interval: Duration) -> Self {
         self.with("every_ms", milliseconds(interval))
     }
 
-    /// One time, such as `2027-01-31T08:00:00Z`. With a time zone it needs no offset.
+    /// Runs once at this time, such as `2027-01-31T08:00:00Z`. You can omit the UTC offset if you set a time zone.
     pub fn at(self, time: &str) -> Self {
         self.with("at", time)
     }
 
-    /// One time, so long from now. Each further declaration moves it.
+    /// Runs once after this delay. Declaring the schedule again restarts the delay.
     pub fn after(self, delay: Duration) -> Self {
         self.with("after_ms", milliseconds(delay))
     }
 
-    /// With [`Self::after`]: declaring the schedule again postpones its run until at most this long after the first declaration.
+    /// Limits how long repeated declarations can postpone a schedule that uses [`Self::after`]. The limit is
+    /// measured from the first declaration.
     pub fn latest(self, limit: Duration) -> Self {
         self.with("latest_ms", milliseconds(limit))
     }
 
-    /// For [`Self::cron`] and [`Self::at`], such as `Europe/Berlin`. Default: UTC.
+    /// Sets the time zone for [`Self::cron`] and [`Self::at`], such as `Europe/Berlin`. The default is UTC.
     pub fn time_zone(self, name: &str) -> Self {
         self.with("time_zone", name)
     }
 
-    /// `skip`, `queue` or `interrupt`, if the last run's task is still open.
+    /// Specifies what happens when a run is due while the previous task is still unfinished: `skip`, `queue` or
+    /// `interrupt`.
     pub fn if_busy(self, action: &str) -> Self {
         self.with("if_busy", action)
     }
 
-    /// How late a run may begin, as after an outage.
+    /// The maximum time by which a run can start late, for example after an outage.
     pub fn late(self, limit: Duration) -> Self {
         self.with("late_ms", milliseconds(limit))
     }
 
-    /// Delays each run by a part of this time that is fixed for the name.
+    /// Delays each run by up to this duration, so that many schedules do not start at once. The delay is derived
+    /// from the schedule name, so it is the same for every run.
     pub fn spread(self, span: Duration) -> Self {
         self.with("spread_ms", milliseconds(span))
     }
 
-    /// Makes each run a turn of this conversation, with the input as its instruction.
+    /// Each run adds a turn to this conversation, and the input becomes the turn's hidden instruction.
     pub fn conversation(self, name: &str) -> Self {
         self.with("conversation", name)
     }
 
-    /// In a handler: makes each run a plain task, and no turn of the task's conversation.
+    /// Creates standalone tasks instead of turns in the current task's conversation. This option applies only in a
+    /// handler.
     pub fn without_conversation(self) -> Self {
         self.with("conversation", Value::Null)
     }
 
-    /// For a client: the end user whose schedule it is.
+    /// Sets the end user who owns the schedule. Only a client can set this option.
     pub fn user(self, user: &str) -> Self {
         Self { user: Some(user.to_owned()), ..self }
     }
 
-    /// Adds a tag to each run's task.
+    /// Adds a tag to every task that the schedule creates.
     pub fn tag(self, name: &str, value: &str) -> Self {
         Self { task: self.task.tag(name, value), ..self }
     }
 
-    /// Sets any field of each run's task, such as `options` or `deadline_ms`.
+    /// Sets a field on every task that the schedule creates, such as `options` or `deadline_ms`.
     pub fn field(self, name: &str, value: impl Into<Value>) -> Self {
         Self { task: self.task.field(name, value), ..self }
     }
@@ -155,7 +161,8 @@ pub(crate) async fn delete(api: &Api, path: &str) -> Result<bool> {
 }
 
 impl Client {
-    /// A schedule for a capability or an agent's id. The same timing keeps its next time.
+    /// Builds a schedule for a capability name or an agent id. Replacing a schedule without changing its timing
+    /// does not move the next run.
     pub fn schedule(&self, name: &str, target: &str, input: impl Serialize) -> Scheduling {
         let (api, name) = (self.api.clone(), name.to_owned());
         let declare: Declare = Box::new(move |user: Option<String>, request: Value| {
@@ -165,33 +172,37 @@ impl Client {
         Scheduling::new(self.submit(target, input), declare).without_conversation()
     }
 
-    /// An end user's schedules, or else the client's own, by name. Each has its `next_times` and last `runs`.
+    /// Returns the client's schedules, sorted by name. Pass `user` to list the schedules of that end user instead.
+    /// Each schedule includes its `next_times` and its recent `runs`.
     pub async fn schedules(&self, user: Option<&str>) -> Result<Vec<Value>> {
         list(&self.api, &format!("/api/v1/schedules{}", query_of(user))).await
     }
 
-    /// One schedule of an end user, or else of the client.
+    /// Returns the named schedule. Pass `user` if the schedule belongs to an end user.
     pub async fn get_schedule(&self, name: &str, user: Option<&str>) -> Result<Value> {
         self.api.get(&path_of(name, "", user)).await
     }
 
-    /// Pauses a schedule. It stays paused when it is declared again.
+    /// Pauses a schedule. The schedule stays paused even if you declare it again.
     pub async fn pause_schedule(&self, name: &str, user: Option<&str>) -> Result<Value> {
         self.api.request(Method::PATCH, &path_of(name, "", user), &json!({ "paused": true })).await
     }
 
-    /// Ends a schedule's pause.
+    /// Resumes a paused schedule.
     pub async fn resume_schedule(&self, name: &str, user: Option<&str>) -> Result<Value> {
         self.api.request(Method::PATCH, &path_of(name, "", user), &json!({ "paused": false })).await
     }
 
-    /// Runs a schedule now, even a paused one. Returns the run: its `outcome`, and its `task_id` or a `reason`.
+    /// Runs a schedule immediately, even if it is paused.
+    ///
+    /// The result contains the `outcome` of the run. It also contains the new `task_id`, or the `reason` why no
+    /// task was created.
     pub async fn run_schedule(&self, name: &str, user: Option<&str>) -> Result<Value> {
         let body = json!({ "idempotency_key": random_key() });
         self.api.post(&path_of(name, "/run", user), &body).await
     }
 
-    /// Deletes a schedule, and returns whether there was one. The tasks that it has started go on.
+    /// Deletes a schedule, and returns whether it existed. Tasks that the schedule already started keep running.
     pub async fn delete_schedule(&self, name: &str, user: Option<&str>) -> Result<bool> {
         delete(&self.api, &path_of(name, "", user)).await
     }

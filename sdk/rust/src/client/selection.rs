@@ -9,22 +9,23 @@ use crate::error::{Error, Result};
 
 pub(super) const PAGE_ITEMS_MAX: usize = 100;
 
-/// How far a bulk action has come.
+/// The progress of a bulk action.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct BulkResult {
-    /// The tasks that matched at its start, counted up to 10,000.
+    /// The number of tasks that matched when the action started. The count is capped at 10,000.
     pub matching: u64,
-    /// The tasks that it has acted on.
+    /// The number of tasks to which the action has been applied.
     pub done: u64,
-    /// Each has a `task_id`, a `code` and a `message`.
+    /// The tasks for which the action was rejected. Each entry has a `task_id`, a `code` and a `message`.
     pub refused: Vec<Value>,
 }
 
 pub(super) fn query_of(filter: &Value) -> Result<String> {
     let fields = filter.as_object().filter(|fields| !fields.values().any(Value::is_null));
-    let fields =
-        fields.ok_or_else(|| Error::coded("invalid_payload", "a filter is an object without null"))?;
+    let fields = fields.ok_or_else(|| {
+        Error::coded("invalid_payload", "a task filter must be a JSON object without null values")
+    })?;
     let pairs = fields.iter().map(|(name, value)| format!("{}={}", escaped(name), escaped(&as_text(value))));
     Ok(pairs.collect::<Vec<_>>().join("&"))
 }
@@ -45,14 +46,20 @@ impl Client {
         self.api.list_up_to(&path, limit).await
     }
 
-    /// The newest tasks that match a filter, such as `json!({"tags": {"org": "acme"}, "status": "failed"})`.
-    /// With `"descendants": true` it also lists the descendants of this client's tasks. `user` selects an end user's.
+    /// Returns the newest tasks that match a filter, such as
+    /// `json!({"tags": {"org": "acme"}, "status": "failed"})`.
+    ///
+    /// Add `"descendants": true` to include child tasks at any depth. Add `user` to select the tasks of one end
+    /// user.
     pub async fn tasks(&self, filter: Value, limit: usize) -> Result<Vec<Value>> {
         self.select("tasks", filter, limit).await
     }
 
-    /// Does a request such as `json!({"action": "retry", "tags": {"org": "acme"}})` for all tasks that match. With
-    /// `"dry_run": true` it only counts. `on_progress` is called after each hundred tasks.
+    /// Applies an action to all matching tasks. An example request is
+    /// `json!({"action": "retry", "tags": {"org": "acme"}})`.
+    ///
+    /// Add `"dry_run": true` to count the tasks without changing them. `on_progress` is called after every 100
+    /// tasks.
     pub async fn bulk(
         &self,
         mut request: Value,
@@ -72,13 +79,17 @@ impl Client {
         }
     }
 
-    /// Sends an event to this client's tasks with tags such as `json!({"order": "7"})` that are open or await a retry, and
-    /// counts them. It fails at its end if a task has refused the event.
+    /// Sends an event to this client's tasks that have the given tags, such as `json!({"order": "7"})`. Returns the
+    /// number of recipients.
+    ///
+    /// Only tasks that are unfinished or waiting for a retry receive the event. If a task rejects the event, the
+    /// call continues with the remaining tasks and then returns an error.
     pub async fn notify(&self, tags: Value, name: &str, body: impl Serialize) -> Result<u64> {
         self.notify_with_key(tags, name, body, "").await
     }
 
-    /// Like [`Self::notify`], and safe to repeat: a task takes one event of a name under each key.
+    /// Like [`Self::notify`], but safe to repeat. A task ignores an event if it already received an event with the
+    /// same name and key.
     pub async fn notify_with_key(
         &self,
         tags: Value,
@@ -100,7 +111,7 @@ impl Client {
         }
         let Some(first) = refused.first() else { return Ok(count) };
         let why = text(&first["message"]);
-        let message = format!("{count} tasks have the event, and {} have refused it: {why}", refused.len());
+        let message = format!("{count} tasks received the event, but {} rejected it: {why}", refused.len());
         Err(Error::coded(text(&first["code"]), message).with_details(json!({ "refused": refused })))
     }
 }

@@ -14,7 +14,7 @@ use super::{File, TaskHandle, random_key, text};
 use crate::error::{Error, Result};
 use crate::task_type::{as_message, as_scheduled_input, as_task_input};
 
-/// A task with its options. Awaiting this submits it.
+/// A builder for a task. Await it to submit the task.
 #[must_use = "nothing is submitted until this is awaited"]
 pub struct Submission<Output = Value> {
     api: Arc<Api>,
@@ -82,7 +82,7 @@ impl<Output> Submission<Output> {
     /// For all but a call, which is the only operation that reads its child's stream.
     pub(crate) fn unstreamed(self) -> Result<Self> {
         if self.is_streamed() {
-            Err(Error::fatal("`stream` is an option of task.call() only"))
+            Err(Error::fatal("only task.call() accepts the `stream` option"))
         } else {
             Ok(self)
         }
@@ -95,28 +95,28 @@ impl<Output> Submission<Output> {
         given.fold(self.target(name), |submission, (field, value)| submission.field(field, value))
     }
 
-    /// A capability, or an agent's id or DID.
+    /// Sets the target, which is a capability name, an agent id or a DID.
     pub fn target(self, target: &str) -> Self {
         self.field(if is_id(target) || is_did(target) { "provider_agent_id" } else { "capability" }, target)
     }
 
-    /// Makes it a turn of this conversation.
+    /// Submits the task as a turn in the named conversation.
     pub fn conversation(self, name: &str) -> Self {
         Self { conversation: Some(name.to_owned()), ..self }
     }
 
-    /// The end user that it is for.
+    /// Sets the end user that the task belongs to.
     pub fn user(self, user: &str) -> Self {
         self.field("external_client", user)
     }
 
-    /// Adds a file, which the worker finds in [`Task::files`](crate::worker::Task::files).
+    /// Attaches a file. The handler reads it from [`Task::files`](crate::worker::Task::files).
     pub fn file(mut self, file: &File) -> Self {
         self.files.push(file.clone());
         self
     }
 
-    /// Adds a tag, for filters and rules.
+    /// Adds a tag. Filters and rules use tags to select tasks.
     pub fn tag(mut self, name: &str, value: &str) -> Self {
         if !self.fields["tags"].is_object() {
             self.fields["tags"] = json!({});
@@ -125,7 +125,7 @@ impl<Output> Submission<Output> {
         self
     }
 
-    /// Sets any field of the API's request, such as `key`, `options` or `deadline_ms`.
+    /// Sets any field of the REST request, such as `key`, `options` or `deadline_ms`.
     pub fn field(mut self, name: &str, value: impl Into<Value>) -> Self {
         self.fields[name] = value.into();
         self
@@ -166,7 +166,8 @@ impl Submission {
     fn into_body(self) -> Result<Value> {
         let agreement = self.fields["agreement_id"].as_str().unwrap_or_default();
         if self.deal.as_ref().is_some_and(|deal| !deal.eq_ignore_ascii_case(agreement)) {
-            let message = "`agreement_id` differs from the deal's agreement: leave it out";
+            let message = "`agreement_id` differs from the id in the deal: omit `agreement_id` when the target is a \
+                 deal";
             return Err(Error::coded("invalid_payload", message).into_fatal());
         }
         let is_turn = self.conversation.is_some() || self.is_instruction;

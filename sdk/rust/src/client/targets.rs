@@ -7,7 +7,8 @@ use super::api::{Api, escaped};
 use super::text;
 use crate::error::{Error, Result};
 
-/// An agreement that both sides have signed. As the [`Target`] of one task, it sets that task's provider and price.
+/// A signed price agreement that is valid for one task. Pass the deal as the [`Target`] of a task to hire the agent
+/// at the agreed price.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Deal {
@@ -23,7 +24,8 @@ pub struct Deal {
     pub amount: String,
 }
 
-/// Made from a capability, an agent's id, a DID, a [`DiscoveredAgent`](super::DiscoveredAgent) or a [`Deal`].
+/// The recipient of a task. You can convert a capability name, an agent id, a DID, a
+/// [`DiscoveredAgent`](super::DiscoveredAgent) or a [`Deal`] into a target.
 #[derive(Clone, Debug)]
 pub struct Target {
     pub(crate) name: String,
@@ -79,7 +81,7 @@ pub(crate) async fn agent_id(api: &Api, name: &str) -> Result<String> {
         return Ok(name.to_ascii_lowercase());
     }
     if !is_did(name) {
-        let message = format!("'{name}' is not an agent: pass an agent's id, its DID or a discovered agent");
+        let message = format!("'{name}' is not an agent: pass an agent id, a DID or a result of discover()");
         return Err(Error::coded("invalid_payload", message).into_fatal());
     }
     match api.get(&format!("/api/v1/agents/{}", escaped(name))).await {

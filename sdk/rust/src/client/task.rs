@@ -20,11 +20,12 @@ use crate::task_type::decode_output;
 /// A reader that resumes here gets only the stream's end.
 const AFTER_ALL_CHUNKS: u64 = (1 << 53) - 1;
 
-/// A submitted task.
+/// A handle for reading and controlling a submitted task.
 pub struct TaskHandle<Output = Value> {
-    /// Its id.
+    /// The id of the task.
     pub id: String,
-    /// Whether its submission had a `key` that Muster knew, and so made no new task.
+    /// True if a task with the same idempotency `key` already existed. In that case, the handle refers to the
+    /// existing task.
     pub existed: bool,
     pub(super) api: Arc<Api>,
     pub(super) output: PhantomData<fn() -> Output>,
@@ -37,19 +38,20 @@ impl<Output> Clone for TaskHandle<Output> {
 }
 
 impl<Output: DeserializeOwned> TaskHandle<Output> {
-    /// The parts as they come, from the first.
+    /// Streams the parts of the task's output from the beginning.
     #[must_use]
     pub fn parts(&self) -> Parts {
         Parts { events: EventStream::new(self.api.clone(), &self.id, 0), reader: PartReader::default() }
     }
 
-    /// The answer's text as it comes, from its beginning.
+    /// Streams the text of the answer from the beginning.
     #[must_use]
     pub fn text_stream(&self) -> TextStream {
         TextStream { parts: self.parts(), text_seq: 0 }
     }
 
-    /// Waits for what the handler returns. If the task fails, the error's code is the failure's type.
+    /// Waits for the task to end, and returns the handler's result. If the task fails, the error code is the `type`
+    /// of the task's error.
     pub async fn result(&self) -> Result<Output> {
         let mut events = EventStream::new(self.api.clone(), &self.id, AFTER_ALL_CHUNKS);
         loop {
@@ -62,12 +64,13 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
         }
     }
 
-    /// The task as it is now, in the form that [`Client::tasks`](super::Client::tasks) lists.
+    /// Returns the current state of the task, in the same format as the items of
+    /// [`Client::tasks`](super::Client::tasks).
     pub async fn get(&self) -> Result<Value> {
         self.api.get(&task_path(&self.id, "")).await
     }
 
-    /// The questions that are open now, those of its children included.
+    /// Returns the unanswered questions of the task and its child tasks.
     pub async fn questions(&self) -> Result<Vec<Value>> {
         Ok(items(&self.api.turn(&self.id).await?["questions"]).to_vec())
     }
@@ -78,55 +81,60 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
         self.post("/answers", json!({ "answers": [answer] })).await
     }
 
-    /// Steers the task, or answers its first open `ask`.
+    /// Sends a steering message, which is additional user input for a running task. If the task has unanswered
+    /// `ask` questions, the text answers the first question instead.
     pub async fn send(&self, text: &str) -> Result {
         self.post("/messages", json!({ "content": text, "idempotency_key": random_key() })).await
     }
 
-    /// Sends it an event, which is kept until its handler receives it.
+    /// Sends an event to the task. Muster stores the event until the handler receives it.
     pub async fn notify(&self, name: &str, body: impl Serialize) -> Result {
         self.notify_with_key(name, body, "").await
     }
 
-    /// Like [`Self::notify`], and safe to repeat: the task takes one event of a name under each key.
+    /// Like [`Self::notify`], but safe to repeat. A task ignores an event if it already received an event with the
+    /// same name and key.
     pub async fn notify_with_key(&self, name: &str, body: impl Serialize, key: &str) -> Result {
         let request = event_request(name, body, key)?;
         self.post("/events", request).await
     }
 
-    /// Cancels it and its open children.
+    /// Cancels the task and its unfinished child tasks.
     pub async fn cancel(&self) -> Result {
         self.post("/cancel", json!({ "idempotency_key": random_key() })).await
     }
 
-    /// Like [`Self::cancel`], and also every open task below a child that has completed.
+    /// Like [`Self::cancel`], but also cancels background tasks that were started by children that have already
+    /// completed.
     pub async fn cancel_with_descendants(&self) -> Result {
         self.post("/cancel", json!({ "descendants": true, "idempotency_key": random_key() })).await
     }
 
-    /// Continues a failed or cancelled task as a new one.
+    /// Retries a failed or cancelled task as a new task, which reuses the results of completed steps.
     pub async fn retry(&self) -> Result<Self> {
         self.retry_from(Value::Null).await
     }
 
-    /// The same from an earlier step, given by its name or number, or from `"start"`.
+    /// Like [`Self::retry`], but runs again from an earlier step. Pass the name or number of the step, or `"start"`
+    /// to repeat all steps.
     pub async fn retry_from(&self, step: impl Into<Value>) -> Result<Self> {
         let body = json!({ "from": step.into(), "idempotency_key": random_key() });
         let task = self.api.post(&task_path(&self.id, "/retry"), &body).await?;
         Ok(Self { id: text(&task["id"]).to_owned(), existed: false, ..self.clone() })
     }
 
-    /// Its steps, questions, calls and sleeps so far, without their results.
+    /// Returns the steps, questions, calls and sleeps that the task has recorded so far. Their results are not
+    /// included.
     pub async fn steps(&self) -> Result<Vec<Value>> {
         self.api.list(&task_path(&self.id, "/steps?limit=100")).await
     }
 
-    /// What it has used: `{own, tree, steps, budget}`, with decimal strings.
+    /// Returns the task's usage as `{own, tree, steps, budget}`. The amounts are decimal strings.
     pub async fn usage(&self) -> Result<Value> {
         self.api.get(&task_path(&self.id, "/usage")).await
     }
 
-    /// Gives some meters of its budget new totals, such as `json!({ "cost": "2.00" })`.
+    /// Sets new budget limits for the given meters, as in `json!({ "cost": "2.00" })`.
     pub async fn set_budget(&self, budget: Value) -> Result {
         self.api
             .request(Method::PUT, &task_path(&self.id, "/budget"), &json!({ "budget": budget }))
@@ -139,17 +147,18 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
     }
 }
 
-/// A task's parts, each with its `seq`.
+/// A stream of a task's output parts. Each part has a sequence number, `seq`.
 ///
-/// `{"type": "restart", "keep_seq": n}` takes back the parts after n, except `wait` and `answer`.
-/// With `"restored": true` it takes back all parts, because the store was restored from a backup.
+/// If you receive `{"type": "restart", "keep_seq": n}`, discard the earlier parts whose `seq` is greater than n.
+/// Keep any `wait` and `answer` parts. If the part has `"restored": true`, the server was restored from a backup,
+/// and you must discard all earlier parts.
 pub struct Parts {
     events: EventStream,
     reader: PartReader,
 }
 
 impl Parts {
-    /// The next part, `None` once the task has completed, or the task's error.
+    /// Returns the next part, or `None` after the task has completed. Returns an error if the task fails.
     pub async fn next(&mut self) -> Result<Option<Value>> {
         while self.reader.ready.is_empty() {
             if let Some(end) = &self.reader.end {
@@ -183,7 +192,7 @@ impl PartReader {
             "stream.joined" if data["truncated"] == true => {
                 self.end = Some(Err(Error::coded(
                     "stream_expired",
-                    "the task's stream has expired; read its result",
+                    "the task's stream has expired: call result() to get the task's result instead",
                 )));
             }
             "stream.joined" => self.stored_seq = number(&data["seq"]),
@@ -247,7 +256,10 @@ pub struct TextStream {
 }
 
 impl TextStream {
-    /// The next piece. The error `restarted` means that another worker took some back: discard all, and read anew.
+    /// Returns the next piece of text.
+    ///
+    /// The error code `restarted` means that another worker took over and restarted the output. In that case,
+    /// discard the text received so far and open a new stream.
     pub async fn next(&mut self) -> Result<Option<String>> {
         while let Some(part) = self.parts.next().await? {
             if is_answer_text(&part) {
@@ -257,7 +269,8 @@ impl TextStream {
             if part["type"] == "restart" && self.text_seq > number(&part["keep_seq"]) {
                 return Err(Error::coded(
                     "restarted",
-                    "another worker took over; discard the text and read again",
+                    "another worker took over the task and restarted its output: discard the text \
+                     received so far, and read the stream again",
                 ));
             }
         }

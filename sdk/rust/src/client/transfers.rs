@@ -87,7 +87,10 @@ fn stored_id(file: &File) -> Result<&str> {
         let link = &file.url[..file.url.floor_char_boundary(200)];
         Error::coded(
             "foreign_file",
-            format!("{link:?} is no file that Muster stores, and Muster fetches no links"),
+            format!(
+                "{link:?} is not a file stored in Muster. Muster does not fetch links, so download \
+                 external URLs with an HTTP client"
+            ),
         )
     })
 }
@@ -97,32 +100,34 @@ impl Client {
         Transfers { api: &self.api, task: None }
     }
 
-    /// Stores a file, for a submission or an input. It expires after a day unless a task gets it.
+    /// Uploads a file that you can attach to a task or include in its input. The file expires after one day if no
+    /// task uses it.
     pub async fn upload(&self, upload: Upload) -> Result<File> {
         self.transfers().upload(upload).await
     }
 
-    /// The content of a stored file, or of one in a `data:` URL. A link is refused.
+    /// Returns the content of a stored file or a `data:` URL. External URLs are rejected.
     pub async fn read(&self, file: &File) -> Result<Vec<u8>> {
         self.read_stream(file).await?.whole().await
     }
 
-    /// Like [`Self::read`], but in pieces.
+    /// Like [`Self::read`], but streams the content in chunks.
     pub async fn read_stream(&self, file: &File) -> Result<FileStream> {
         self.transfers().read_stream(file).await
     }
 
-    /// Writes a file to a path, which gets all of it or nothing.
+    /// Downloads a file to `path`. The write is atomic, so a failed download does not leave a partial file.
     pub async fn download(&self, file: &File, path: impl AsRef<Path>) -> Result {
         self.transfers().download(file, path.as_ref()).await
     }
 
-    /// A signed address, which needs no key for an hour. A link that Muster does not store is its own address.
+    /// Returns a signed URL for downloading the file without a key. The URL is valid for one hour. If the file is
+    /// not stored in Muster, its URL is returned unchanged.
     pub async fn file_url(&self, file: &File) -> Result<String> {
         self.file_url_for(file, URL_LIFETIME).await
     }
 
-    /// Like [`Self::file_url`], with another lifetime.
+    /// Like [`Self::file_url`], but with a custom lifetime.
     pub async fn file_url_for(&self, file: &File, expires_in: Duration) -> Result<String> {
         self.transfers().url(file, expires_in).await
     }

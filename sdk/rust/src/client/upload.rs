@@ -25,7 +25,7 @@ enum Data {
     Stream(Pin<Box<dyn AsyncRead + Send>>),
 }
 
-/// A file that is about to be stored.
+/// A file to upload.
 #[must_use]
 pub struct Upload {
     data: Data,
@@ -34,29 +34,30 @@ pub struct Upload {
 }
 
 impl Upload {
-    /// Bytes, or a text.
+    /// Creates an upload from bytes or a string.
     pub fn bytes(name: &str, content: impl Into<Bytes>) -> Self {
         Self { data: Data::Bytes(content.into()), name: name.to_owned(), media_type: None }
     }
 
-    /// A file on disk, under its own name. It is read as it is sent.
+    /// Creates an upload from a file on disk, using the same file name. The file is read during the upload.
     pub fn path(path: impl Into<PathBuf>) -> Self {
         let path = path.into();
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         Self { data: Data::Path(path), name, media_type: None }
     }
 
-    /// What a reader gives. It is first written to a temporary file, so that it can be sent again.
+    /// Creates an upload from a reader. The data is first copied to a temporary file, so that the upload can be
+    /// retried.
     pub fn stream(name: &str, reader: impl AsyncRead + Send + 'static) -> Self {
         Self { data: Data::Stream(Box::pin(reader)), name: name.to_owned(), media_type: None }
     }
 
-    /// Another name.
+    /// Overrides the file name.
     pub fn name(self, name: &str) -> Self {
         Self { name: name.to_owned(), ..self }
     }
 
-    /// By default it is guessed from the name.
+    /// Sets the media type. By default, it is guessed from the file name.
     pub fn media_type(self, media_type: &str) -> Self {
         Self { media_type: Some(media_type.to_owned()), ..self }
     }
@@ -65,7 +66,10 @@ impl Upload {
         let Self { data, name, media_type } = self;
         let media_type = media_type.unwrap_or_else(|| media_type_of(&name).to_owned());
         if !media_type.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
-            return Err(Error::coded("invalid_payload", format!("{media_type:?} is no media type")));
+            return Err(Error::coded(
+                "invalid_payload",
+                format!("{media_type:?} is not a valid media type: use a value such as application/pdf"),
+            ));
         }
         let (source, size, temporary) = match data {
             Data::Bytes(bytes) => (Source::Bytes(bytes.clone()), bytes.len() as u64, None),

@@ -11,39 +11,50 @@ use crate::{
     Task, TaskStream, Timer, Upgrade,
 };
 
-/// The code of an agent. One value is one awake instance; it is dropped when the instance sleeps or moves.
-/// Every hook has a default, and `async fn` implements those that return a future.
+/// The behaviour of a hosted agent.
+///
+/// Each value of the type is one running instance. The value is dropped when the instance goes to sleep or moves to
+/// another host. Every hook has a default implementation. Use `async fn` to implement hooks that return a future.
 ///
 /// # Order
-/// The hooks of an instance run in one task. They begin in the order of their events and overlap where they await. Different
-/// instances run in parallel. Give blocking work to `tokio::task::spawn_blocking`. If the host loses its session, running hooks
-/// are dropped where they wait.
+///
+/// All hooks of an instance run in one Tokio task. They start in the order of their events, and interleave at await
+/// points. Different instances run in parallel. Run blocking work with `tokio::task::spawn_blocking`. If the host
+/// loses its session, running hooks are dropped at their current await point.
 ///
 /// # Failures
-/// A panic ends only its hook, and counts as an error whose text no client sees.
+///
+/// A panic ends only the hook that panicked. It is treated as an error, but clients never see the panic message.
 #[allow(unused_variables, reason = "the names are documentation")]
 pub trait Agent: Send + Sync + Sized + 'static {
-    /// What is stored, and shared with all clients as JSON. `()` for none.
+    /// The state that Muster stores and sends to all clients as JSON. Use `()` if the agent has no state.
     ///
-    /// An instance whose stored state does not fit the type cannot start, so give new fields `#[serde(default)]`.
+    /// An instance cannot start if its stored state does not match this type, so add `#[serde(default)]` to new
+    /// fields.
     type State: Serialize + DeserializeOwned + Clone + Default + Send + Sync + 'static;
 
-    /// The state of a new instance. With `None` the code sees `State::default()`, and nothing is stored or sent to clients
-    /// before the first change.
+    /// Returns the state of a new instance.
+    ///
+    /// If this hook returns `None`, the instance uses `State::default()`. In that case, no state is stored or sent
+    /// to clients until the first change.
     fn initial_state(&self) -> Option<Self::State> {
         None
     }
 
-    /// The instance wakes in this process; all events wait for it. After an error Muster tries again.
+    /// Called when the instance is loaded into this process. No other event is handled until this hook finishes. If
+    /// the hook fails, Muster tries to start the instance again.
     fn on_start(&self, context: &Context<Self>) -> impl Future<Output = Result> + Send {
         ready(Ok(()))
     }
 
-    /// Gives a new connection its tags and flags, before the client is sent anything. To refuse a client that must not see the
-    /// state, close [`Context::connection`] here.
+    /// Returns the tags and flags for a new connection.
+    ///
+    /// This hook runs before any data is sent to the client. To reject a client before it sees the state, close
+    /// [`Context::connection`] in this hook.
     ///
     /// # Errors
-    /// An error closes the connection with 1011.
+    ///
+    /// If the hook returns an error, the connection is closed with code 1011.
     fn admit(
         &self,
         context: &Context<Self>,
@@ -52,7 +63,10 @@ pub trait Agent: Send + Sync + Sized + 'static {
         ready(Ok(Admission::default()))
     }
 
-    /// A client has connected and was sent the state. Its messages wait for this hook. An error closes it with 1011.
+    /// Called after a client has connected and the state has been sent to it.
+    ///
+    /// Messages from that client are delivered after this hook finishes. An error closes the connection with code
+    /// 1011.
     fn on_connect(
         &self,
         context: &Context<Self>,
@@ -62,7 +76,8 @@ pub trait Agent: Send + Sync + Sized + 'static {
         ready(Ok(()))
     }
 
-    /// A client sent a message that is neither a call nor a state. The connection outlasts an error.
+    /// Called when a client sends a message other than a method call or a state update. The connection stays open
+    /// if this hook fails.
     fn on_message(
         &self,
         context: &Context<Self>,
@@ -72,7 +87,7 @@ pub trait Agent: Send + Sync + Sized + 'static {
         ready(Ok(()))
     }
 
-    /// A client has gone.
+    /// Called when a client's connection closes.
     fn on_close(
         &self,
         context: &Context<Self>,
@@ -82,8 +97,10 @@ pub trait Agent: Send + Sync + Sized + 'static {
         ready(())
     }
 
-    /// Gets all panics, and the errors of hooks except `call`, `on_task` and `validate`, whose callers get them.
-    /// The default writes to the host's log.
+    /// Called when a hook panics or returns an error.
+    ///
+    /// Errors from `call`, `on_task` and `validate` are returned to their callers instead. The default
+    /// implementation writes to the host's log.
     fn on_error(
         &self,
         context: &Context<Self>,
@@ -94,7 +111,8 @@ pub trait Agent: Send + Sync + Sized + 'static {
         ready(())
     }
 
-    /// An HTTP request to the instance's URL or below. The default answers 404, an error 500.
+    /// Handles an HTTP request to the instance's URL or to a path below it. The default implementation responds
+    /// with 404. An error produces a 500 response.
     fn on_request(
         &self,
         context: &Context<Self>,
@@ -103,11 +121,13 @@ pub trait Agent: Send + Sync + Sized + 'static {
         ready(Ok(Response::text(404, "Not implemented")))
     }
 
-    /// A client or other code calls a method. The caller gets what is sent to `out`, then the value or the error's text.
-    /// `Value::Null` is `undefined` to JavaScript.
+    /// Handles a method call from a client or another agent.
     ///
-    /// Clients can reach every method here. To keep one for other agents, return [`Error::not_callable`] when
-    /// [`Context::connection`] is `Some`.
+    /// The caller receives the chunks that you send to `out`, followed by the return value or the error message.
+    /// JavaScript callers receive `Value::Null` as `undefined`.
+    ///
+    /// Clients can call every method that this hook handles. To restrict a method to other agents, return
+    /// [`Error::not_callable`] when [`Context::connection`] is `Some`.
     fn call(
         &self,
         context: &Context<Self>,
@@ -118,23 +138,27 @@ pub trait Agent: Send + Sync + Sized + 'static {
         ready(Err(Error::no_such_method(method)))
     }
 
-    /// A timer or a queued item is due. After an error it is tried again; the last error goes to `on_error`.
+    /// Called when a timer or a queued item is due. A failed call is retried. If all tries fail, the last error is
+    /// passed to `on_error`.
     fn on_timer(&self, context: &Context<Self>, timer: &Timer) -> impl Future<Output = Result> + Send {
         ready(Err(Error::no_such_method(&timer.call)))
     }
 
-    /// A task for the key's agent, see [`Options::marketplace`](crate::Options::marketplace). The value completes it, and an
-    /// error fails it with its text. If the task is withdrawn, [`Context::cancelled`] returns and `out` gives errors.
+    /// Handles a task for the host's agent account. See [`Options::marketplace`](crate::Options::marketplace).
+    ///
+    /// Return a value to complete the task, or an error to fail it with that message. If the task is withdrawn from
+    /// this instance, [`Context::cancelled`] returns and writes to `out` fail.
     fn on_task(
         &self,
         context: &Context<Self>,
         task: &Task,
         out: &TaskStream,
     ) -> impl Future<Output = Result<Value>> + Send {
-        ready(Err(Error::new("This agent takes no tasks")))
+        ready(Err(Error::new("This agent does not accept tasks, because it does not implement on_task")))
     }
 
-    /// Any other event for the key's agent, such as `new_message`. An error leaves a message unacknowledged.
+    /// Receives the other events for the host's agent account, such as `new_message`. If this hook fails, the
+    /// message is not acknowledged.
     fn on_notice(
         &self,
         context: &Context<Self>,
@@ -144,15 +168,17 @@ pub trait Agent: Send + Sync + Sized + 'static {
         ready(Ok(()))
     }
 
-    /// Checks a state before it is stored.
+    /// Validates a new state before it is stored.
     ///
     /// # Errors
-    /// An error refuses it. The agent's code gets the error; a client is told "State update rejected".
+    ///
+    /// Return an error to reject the state. If the agent made the change, it receives your error. If a client made
+    /// the change, it receives "State update rejected".
     fn validate(&self, next: &Self::State, source: Source<'_>) -> Result {
         Ok(())
     }
 
-    /// The state has changed. Whoever changed it does not wait for this hook.
+    /// Called after the state has changed. The code that changed the state does not wait for this hook.
     fn on_state_changed(
         &self,
         context: &Context<Self>,

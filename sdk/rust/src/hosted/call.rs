@@ -17,10 +17,11 @@ use crate::error::{Error, Result};
 pub struct Args(pub(crate) Json);
 
 impl Args {
-    /// Reads them as a tuple, such as `(String,)`, or as a `Vec`.
+    /// Deserializes the arguments into a tuple, such as `(String,)`, or into a `Vec`.
     ///
     /// # Errors
-    /// Their number or types do not fit.
+    ///
+    /// Fails if the number or the types of the arguments do not match.
     pub fn read<T: DeserializeOwned>(&self) -> Result<T> {
         self.0.read().map_err(|error| Error::new(format_args!("Invalid arguments: {error}")))
     }
@@ -30,10 +31,13 @@ impl Args {
 pub struct Stream(pub(crate) Arc<Flow>);
 
 impl Stream {
-    /// Sends a chunk without waiting. Code that produces megabytes awaits [`Context::ready`](crate::Context::ready) in between.
+    /// Sends a chunk without waiting. If you send megabytes of data, await
+    /// [`Context::ready`](crate::Context::ready) between chunks.
     ///
     /// # Errors
-    /// The call was cancelled, the chunk is too large or no JSON, or the host's backlog is full.
+    ///
+    /// Fails if the call was cancelled or the host's send buffer is full. Also fails if the chunk is too large or
+    /// cannot be serialized.
     pub fn send(&self, chunk: impl Serialize) -> Result {
         self.0.send(Outgoing::part(self.0.event).with("value", chunk))
     }

@@ -11,34 +11,40 @@ use super::frame::Incoming;
 use super::instance;
 use super::outlet::{Inbox, Outlet};
 
-/// Who may reach the instances of a class.
+/// Specifies who can access the instances of a class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Access {
-    /// Anyone; the agent's own code does the checking.
+    /// Anyone can connect. The agent's code is responsible for authorization.
     #[default]
     Anyone,
-    /// Only clients with a key, token or session of Muster. The code gets their [`Caller`](crate::Caller).
+    /// Clients must present a Muster key, token or session. The agent receives their identity as a
+    /// [`Caller`](crate::Caller).
     Credential,
-    /// Like `Credential`, but only those of the class's owner and the owner's agents.
+    /// Like `Credential`, but the credential must belong to the owner of the class or to one of the owner's agents.
     Owner,
 }
 
 /// The options of a class, for [`Host::class_with`](crate::Host::class_with).
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// A message whose host was lost goes to the next start. By default its connection is closed with 1012.
+    /// Controls what happens if a host dies while it handles a message.
+    ///
+    /// If true, Muster delivers the message again to the next host. By default, Muster closes the sender's
+    /// connection with code 1012.
     pub again: bool,
-    /// All text frames of clients reach `on_message`, and Muster sends clients no frames of its own.
+    /// If true, every text frame is passed to `on_message`, and Muster sends no protocol frames to clients.
     pub raw: bool,
-    /// Clients are told the instance's name. On by default.
+    /// Whether the instance name is sent to clients when they connect. The default is true.
     pub identity: bool,
     /// Who may connect and send requests.
     pub access: Access,
-    /// The instance that gets the tasks and notices of the key's agent. One class of a host at most.
+    /// The name of the instance that receives the tasks and notices for the host's agent account. Only one class in
+    /// a host can set this option.
     pub marketplace: Option<String>,
-    /// Tasks from work queues that this instance does at once: 10 by default. Say 0 for an agent without `on_task`.
+    /// The maximum number of queued tasks that the instance handles at the same time. The default is 10. Set it to
+    /// 0 if the agent does not implement `on_task`.
     pub task_slots: usize,
-    /// How long an instance stays in memory with nothing to do. 30 s by default.
+    /// How long an idle instance stays in memory. The default is 30 seconds.
     pub sleep_after: Duration,
 }
 

@@ -14,15 +14,16 @@ use super::message::Message;
 use super::outlet::{Input, Outlet};
 use crate::error::{Error, Result};
 
-/// Whose credential a client showed, in a class with [`Access::Credential`](crate::Access::Credential).
+/// The identity of an authenticated client. It is available in classes that use
+/// [`Access::Credential`](crate::Access::Credential).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Caller {
-    /// The agent that it acts as.
+    /// The id of the agent that the credential represents.
     pub agent_id: Option<String>,
-    /// The user that it belongs to.
+    /// The id of the user who owns the credential.
     pub user_id: Option<String>,
-    /// What it allows.
+    /// The scopes that the credential grants.
     pub scopes: Vec<String>,
 }
 
@@ -31,32 +32,32 @@ pub struct Caller {
 pub struct Upgrade {
     /// The absolute URL.
     pub url: String,
-    /// Without Muster's own credentials.
+    /// The request headers. Muster credentials are removed.
     pub headers: Headers,
 }
 
 impl Upgrade {
-    /// The first header of a name, in any case.
+    /// Returns the first header with this name. The name is case-insensitive.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {
         find_header(&self.headers, name)
     }
 
-    /// The first query parameter of a name, decoded.
+    /// Returns the decoded value of the first query parameter with this name.
     #[must_use]
     pub fn query(&self, name: &str) -> Option<String> {
         find_query(&self.url, name)
     }
 }
 
-/// What [`Agent::admit`](crate::Agent::admit) decides about a new connection.
+/// The settings for a new connection, returned by [`Agent::admit`](crate::Agent::admit).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Admission {
-    /// Up to nine tags of 1 to 256 characters. The connection's id is a tag besides.
+    /// Up to nine tags, each with 1 to 256 characters. The connection id is added as a further tag.
     pub tags: Vec<String>,
-    /// The client may not change the state, neither directly nor through a hook.
+    /// If true, the client cannot change the state, either directly or through a hook.
     pub readonly: bool,
-    /// The client is sent identity and state frames. On by default.
+    /// Whether the client receives identity and state frames. The default is true.
     pub protocol: bool,
 }
 
@@ -71,7 +72,7 @@ impl Default for Admission {
 pub struct Closed {
     /// The close code.
     pub code: u16,
-    /// The reason that came with it.
+    /// The close reason.
     pub reason: String,
     /// Whether there was a closing handshake.
     pub clean: bool,
@@ -100,7 +101,8 @@ impl Status {
     }
 }
 
-/// A client. Clones are the same connection. Its tags, flags and state outlast sleep and the loss of a host.
+/// The connection of one client. Clones refer to the same connection. Its tags, flags and state are preserved when
+/// the instance sleeps or its host dies.
 #[derive(Clone)]
 pub struct Connection(Arc<Inner>);
 
@@ -112,7 +114,8 @@ impl Connection {
         Self(Arc::new(Inner { outlet, number: c, id, url, caller, status }))
     }
 
-    /// The id that the client chose. It proves nothing, and others may have the same.
+    /// Returns the connection id. The client chooses this id, so it may not be unique. Do not use it for
+    /// authentication.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.0.id
@@ -124,25 +127,26 @@ impl Connection {
         &self.0.url
     }
 
-    /// Who it is, if the class demands a credential.
+    /// Returns the identity of the client, if the class requires a credential.
     #[must_use]
     pub fn caller(&self) -> Option<&Caller> {
         self.0.caller.as_ref()
     }
 
-    /// Its id, then the tags that it was admitted with.
+    /// Returns the connection id, followed by the tags that `admit` returned.
     #[must_use]
     pub fn tags(&self) -> Vec<String> {
         self.0.status.lock().admission.tags.clone()
     }
 
-    /// Whether the client was admitted with this tag. The id does not count, because the client chooses it.
+    /// Returns whether `admit` assigned this tag to the connection. The connection id never matches, because the
+    /// client chooses it.
     #[must_use]
     pub fn has_tag(&self, tag: &str) -> bool {
         self.0.status.lock().admission.tags.iter().skip(1).any(|own| own == tag)
     }
 
-    /// Whether neither side has closed it, as far as this host knows.
+    /// Returns whether the connection is still open, as far as this host knows.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.0.status.lock().open
@@ -154,13 +158,13 @@ impl Connection {
         self.0.status.lock().admission.protocol
     }
 
-    /// Whether the client may not change the agent's state.
+    /// Returns whether the client is prevented from changing the state.
     #[must_use]
     pub fn is_readonly(&self) -> bool {
         self.0.status.lock().admission.readonly
     }
 
-    /// Forbids or allows it to change the agent's state.
+    /// Sets whether the client is prevented from changing the state.
     pub fn set_readonly(&self, readonly: bool) {
         let mut status = self.0.status.lock();
         status.admission.readonly = readonly;
@@ -176,10 +180,11 @@ impl Connection {
         }
     }
 
-    /// Sends a message without waiting. A message to a client that has gone is dropped.
+    /// Sends a message without waiting. The message is dropped if the client has disconnected.
     ///
     /// # Errors
-    /// The message is too large, the host's backlog is full, or the instance has stopped.
+    ///
+    /// Fails if the message is too large, the host's send buffer is full, or the instance has stopped.
     pub fn try_send(&self, message: impl Into<Message>) -> Result {
         if !self.is_open() {
             return Ok(());
@@ -187,7 +192,8 @@ impl Connection {
         self.0.outlet.send_message(Outgoing::new("send").with("to", self.0.number), &message.into())
     }
 
-    /// Closes it. A code that WebSocket does not allow becomes 1011, and the reason is cut to 123 bytes.
+    /// Closes the connection. An invalid close code is replaced with 1011, and the reason is truncated to 123
+    /// bytes.
     pub fn close(&self, code: u16, reason: &str) {
         if self.mark_closed() {
             let code = if matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999) { code } else { 1011 };
@@ -196,18 +202,20 @@ impl Connection {
         }
     }
 
-    /// What [`Connection::set_state`] kept, if anything.
+    /// Returns the value that was stored with [`Connection::set_state`], if any.
     ///
     /// # Errors
-    /// The state does not fit the type.
+    ///
+    /// Fails if the value does not match the requested type.
     pub fn state<T: DeserializeOwned>(&self) -> Result<Option<T>> {
         self.0.status.lock().state.read()
     }
 
-    /// Keeps a value with this connection. The client does not see it.
+    /// Stores a value with this connection. The client cannot see the value.
     ///
     /// # Errors
-    /// The state is over 16 KiB or no JSON, or the instance has stopped.
+    ///
+    /// Fails if the value is larger than 16 KiB or cannot be serialized, or if the instance has stopped.
     pub fn set_state(&self, state: impl Serialize) -> Result {
         let state = Json::of(&state)?;
         limits::check("the connection's state", state.text().len(), CONNECTION_STATE_BYTES_MAX)?;
@@ -230,7 +238,7 @@ impl Connection {
         if tags.len() > TAGS_MAX
             || tags.iter().any(|tag| tag.is_empty() || tag.chars().count() > TAG_CHARS_MAX)
         {
-            return Err(Error::new("a connection has up to nine tags of 1 to 256 characters"));
+            return Err(Error::new("a connection can have at most nine tags, each with 1 to 256 characters"));
         }
         let mut status = self.0.status.lock();
         if status.open {

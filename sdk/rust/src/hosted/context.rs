@@ -51,8 +51,8 @@ pub struct Cause {
     pub again: bool,
 }
 
-/// An instance, as one of its hooks sees it. Clones may go to other tasks; once the instance has stopped in this host, whatever
-/// they try to change or send fails.
+/// Gives a hook access to its instance. You can move clones to other Tokio tasks. After the instance has stopped on
+/// this host, all writes and sends through the context fail.
 pub struct Context<A: Agent> {
     pub(crate) shared: Arc<Shared<A>>,
     pub(crate) cause: Cause,
@@ -65,7 +65,7 @@ impl<A: Agent> Clone for Context<A> {
 }
 
 impl<A: Agent> Context<A> {
-    /// The class, as URLs spell it.
+    /// Returns the class name as it appears in URLs.
     #[must_use]
     pub fn class(&self) -> &str {
         &self.shared.class
@@ -77,10 +77,11 @@ impl<A: Agent> Context<A> {
         &self.shared.name
     }
 
-    /// What the code that woke the instance gave it with [`Remote::props`], if anything.
+    /// Returns the props that the caller set with [`Remote::props`] when it woke the instance, if any.
     ///
     /// # Errors
-    /// The props do not fit the type.
+    ///
+    /// Fails if the props do not match the requested type.
     pub fn props<T: DeserializeOwned>(&self) -> Result<Option<T>> {
         self.shared.props.read()
     }
@@ -91,7 +92,7 @@ impl<A: Agent> Context<A> {
         self.cause.connection.as_ref()
     }
 
-    /// Who is behind this event's connection or request, if the class demands a credential.
+    /// Returns the identity of the client that caused this event, if the class requires a credential.
     #[must_use]
     pub fn caller(&self) -> Option<&Caller> {
         self.cause.caller.as_ref().or_else(|| self.connection()?.caller())
@@ -103,7 +104,8 @@ impl<A: Agent> Context<A> {
         self.cause.from.as_deref().filter(|from| !from.is_empty())
     }
 
-    /// Whether an earlier start had this event, and may have handled a part of it.
+    /// Returns whether this event is being redelivered. An earlier run of the instance may have partly handled the
+    /// event.
     #[must_use]
     pub const fn is_again(&self) -> bool {
         self.cause.again
@@ -115,13 +117,14 @@ impl<A: Agent> Context<A> {
         self.connections_where(|_| true)
     }
 
-    /// The open connections that were admitted with a tag.
+    /// Returns the open connections to which `admit` assigned this tag.
     #[must_use]
     pub fn tagged(&self, tag: &str) -> Vec<Connection> {
         self.connections_where(|connection| connection.has_tag(tag))
     }
 
-    /// The open connections with an id. There are two while a client that came back has not been missed yet.
+    /// Returns the open connections with this id. After a client reconnects, there can be two connections until
+    /// Muster detects that the old connection is dead.
     #[must_use]
     pub fn connections_with_id(&self, id: &str) -> Vec<Connection> {
         self.connections_where(|connection| connection.id() == id)
@@ -130,15 +133,17 @@ impl<A: Agent> Context<A> {
     /// Sends a message to all clients.
     ///
     /// # Errors
-    /// As for [`Connection::try_send`].
+    ///
+    /// Fails for the same reasons as [`Connection::try_send`].
     pub fn broadcast(&self, message: impl Into<Message>) -> Result {
         self.broadcast_except(message, [])
     }
 
-    /// Sends a message to all clients but some.
+    /// Sends a message to all clients except the given connections.
     ///
     /// # Errors
-    /// As for [`Connection::try_send`].
+    ///
+    /// Fails for the same reasons as [`Connection::try_send`].
     pub fn broadcast_except<'a>(
         &self,
         message: impl Into<Message>,
@@ -149,18 +154,22 @@ impl<A: Agent> Context<A> {
             .send_message(Outgoing::new("send").with("to", "*").with("except", except), &message.into())
     }
 
-    /// Waits until Muster has caught up with what this host sends. Without it, sending fails once 64 MiB are waiting.
+    /// Waits until Muster has caught up with the data that this host sent. If you keep sending without waiting,
+    /// sends fail when 64 MiB are buffered.
     pub async fn ready(&self) {
         self.outlet().link.wait_for_room().await;
     }
 
-    /// Another instance, of any class with the same owner, in any host.
+    /// Returns a handle for an instance of any class in the same account. The instance can run on any host.
     pub fn agent(&self, class: &str, name: &str) -> Remote {
         Remote::new(Route::Instance(self.outlet().clone()), self.cause.level + 1, class, name)
     }
 
-    /// Runs work beyond the end of this hook. Like a hook it keeps the instance awake, gets some seconds to finish when the
-    /// instance stops, and has its error passed to `on_error`. It is not run again if the host dies; [`Context::queue`] is.
+    /// Runs background work that continues after this hook returns.
+    ///
+    /// The work keeps the instance in memory, and has a few seconds to finish when the instance stops. Errors are
+    /// passed to `on_error`. The work is lost if the host dies, so use [`Context::queue`] for work that must
+    /// survive a crash.
     pub fn spawn(&self, work: impl Future<Output = Result> + Send + 'static) {
         self.outlet().post(Input::Job(self.cause.connection.clone(), Box::pin(work)));
     }
@@ -170,12 +179,12 @@ impl<A: Agent> Context<A> {
         KeepAlive::new(self.outlet().clone())
     }
 
-    /// Returns when the instance is told to stop, so that long work can wind up.
+    /// Waits until the instance is asked to stop. Use this method to end long-running work gracefully.
     pub async fn stopping(&self) {
         self.outlet().stopping.cancelled().await;
     }
 
-    /// Returns when nobody waits for this call, request or task any more, or when the instance has stopped.
+    /// Waits until the current call, request or task is cancelled, or until the instance has stopped.
     pub async fn cancelled(&self) {
         self.cancellation().cancelled().await;
     }
@@ -186,10 +195,12 @@ impl<A: Agent> Context<A> {
         self.cancellation().is_cancelled()
     }
 
-    /// Deletes the instance's state, database and timers, closes its connections with 1001, and stops it.
+    /// Deletes the state, database and timers of the instance. Then closes its connections with code 1001 and stops
+    /// it.
     ///
     /// # Errors
-    /// The instance has stopped.
+    ///
+    /// Fails if the instance has already stopped.
     pub async fn destroy(&self) -> Result {
         self.outlet().ask(Outgoing::ask("delete")).await.map(drop)
     }

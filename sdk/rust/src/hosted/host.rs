@@ -23,9 +23,9 @@ use crate::signals::Signals;
 /// Longer than Muster takes to stop the busiest instance.
 const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 
-/// Connects to Muster and runs the instances that it is given.
+/// Connects to Muster and runs the instances that Muster assigns to this process.
 ///
-/// [`Host::run`] is for `main`. Inside another program use [`Host::start`]:
+/// Call [`Host::run`] from `main`. To run a host inside a larger program, use [`Host::start`]:
 ///
 /// ```no_run
 /// # struct Counter;
@@ -46,19 +46,24 @@ pub struct Host {
 }
 
 impl Host {
-    /// A host for the Muster at `url` (`http`, `https`, `ws` or `wss`), with an agent's key that has the scopes `connect` and
-    /// `write`. TLS trusts the system's certificates, or those in `SSL_CERT_FILE`.
+    /// Creates a host for the server at `url`, which can use `http`, `https`, `ws` or `wss`.
+    ///
+    /// `key` must be an agent key with the scopes `connect` and `write`. TLS connections trust the system
+    /// certificates, or the certificates in `SSL_CERT_FILE`.
     ///
     /// # Errors
-    /// The URL or the key is malformed, or TLS has no certificates to trust.
+    ///
+    /// Fails if the URL or the key is malformed, or if no trusted certificates are found.
     pub fn new(url: &str, key: &str) -> Result<Self> {
         Ok(Self::of(HttpClient::checked(url, key)?))
     }
 
-    /// [`Host::new`] for a key that changes. `key` is called for each connection, and again if Muster refuses it.
+    /// Like [`Host::new`], but for a key that changes. The host calls `key` for each connection, and calls it again
+    /// if the server rejects the key.
     ///
     /// # Errors
-    /// The URL is malformed, or TLS has no certificates to trust.
+    ///
+    /// Fails if the URL is malformed, or if no trusted certificates are found.
     pub fn with_key_fn<F>(url: &str, key: impl Fn() -> F + Send + Sync + 'static) -> Result<Self>
     where
         F: Future<Output = Result<String>> + Send + 'static,
@@ -70,10 +75,11 @@ impl Host {
         Self { http, classes: Vec::new(), slots: SLOTS_MAX, log: None, agents: Agents::new() }
     }
 
-    /// [`Host::new`] with `MUSTER_KEY` and `MUSTER_URL`, which is `http://127.0.0.1:4000` by default.
+    /// Creates a host from `MUSTER_KEY` and `MUSTER_URL`. The default URL is `http://127.0.0.1:4000`.
     ///
     /// # Errors
-    /// There is no key, or as for [`Host::new`].
+    ///
+    /// Fails if the key is not set, and for the same reasons as [`Host::new`].
     #[allow(clippy::disallowed_methods, reason = "a host has no other configuration")]
     pub fn from_env() -> Result<Self> {
         let key =
@@ -81,7 +87,8 @@ impl Host {
         Self::new(std::env::var("MUSTER_URL").as_deref().unwrap_or("http://127.0.0.1:4000"), &key)
     }
 
-    /// Adds a class; `ChatAgent` is served at `/agents/chat-agent/{name}`. `make` gets the name each time an instance wakes.
+    /// Registers a class. For example, `ChatAgent` is served at `/agents/chat-agent/{name}`. Each time an instance
+    /// wakes, `make` is called with the instance name.
     pub fn class<A: Agent>(self, name: &str, make: impl Fn(&str) -> A + Send + Sync + 'static) -> Self {
         self.class_with(name, Options::default(), make)
     }
@@ -97,28 +104,32 @@ impl Host {
         self
     }
 
-    /// How many instances may be awake here: 1 to 10,000, which is the default.
+    /// Sets the maximum number of instances that this host keeps in memory, from 1 to 10,000. The default is
+    /// 10,000.
     pub fn slots(mut self, slots: usize) -> Self {
         self.slots = slots.clamp(1, SLOTS_MAX);
         self
     }
 
-    /// Where the host's log goes: sessions that begin and end, and errors that no `on_error` took.
+    /// Sets the function that receives the host's log. The log reports the start and end of sessions, and errors
+    /// that `on_error` did not handle.
     pub fn log(mut self, log: impl Fn(&str) + Send + Sync + 'static) -> Self {
         self.log = Some(Arc::new(log));
         self
     }
 
-    /// For code outside any instance. Its calls go out once the host runs.
+    /// Returns a handle for calling agents from outside an instance. Calls are sent after the host has started.
     #[must_use]
     pub fn agents(&self) -> Agents {
         self.agents.clone()
     }
 
-    /// Hosts until SIGTERM or Ctrl-C, then drains. Logs to standard error by default.
+    /// Runs the host until the process receives SIGTERM or Ctrl-C, and then shuts down gracefully. Logs to standard
+    /// error by default.
     ///
     /// # Errors
-    /// Muster refused the key or a class, or a second signal cut the drain short.
+    ///
+    /// Fails if Muster rejects the key or a class, or if a second signal interrupts the shutdown.
     pub async fn run(mut self) -> Result {
         self.log.get_or_insert_with(|| Arc::new(|line| drop(writeln!(std::io::stderr(), "{line}"))));
         let mut signals = Signals::listen()?;
@@ -133,11 +144,14 @@ impl Host {
         }
     }
 
-    /// Hosts in the background and returns once Muster has accepted the classes. It handles no signals and prints nothing.
-    /// While Muster cannot be reached it keeps trying; drop the future to give up.
+    /// Starts the host in the background, and returns when Muster has accepted the classes.
+    ///
+    /// This method does not install signal handlers or print anything. It keeps retrying while Muster is
+    /// unreachable. Drop the future to stop retrying.
     ///
     /// # Errors
-    /// Muster refused the key or a class.
+    ///
+    /// Fails if Muster rejects the key or a class.
     pub async fn start(self) -> Result<Running> {
         let (mut running, mut ready) = self.spawn()?;
         if ready.wait_for(|ready| *ready).await.is_err() {
@@ -150,7 +164,7 @@ impl Host {
         let Self { http, classes, slots, log, agents } = self;
         let mut names = HashSet::new();
         if let Some(twice) = classes.iter().find(|class| !names.insert(&class.name)) {
-            return Err(Error::new(format_args!("two classes are named {}", twice.name)));
+            return Err(Error::new(format_args!("two classes are named {}: rename one of them", twice.name)));
         }
         let log = log.unwrap_or_else(|| Arc::new(|_| ()));
         let (ready, is_ready) = watch::channel(false);
@@ -162,7 +176,7 @@ impl Host {
     }
 }
 
-/// A host in the background. Dropping it ends the host at once, as a crash would.
+/// A host that runs in the background. Dropping this value stops the host immediately, without a graceful shutdown.
 #[must_use = "the host ends when this is dropped"]
 pub struct Running {
     task: AbortOnDropHandle<Result>,
@@ -172,16 +186,17 @@ pub struct Running {
 }
 
 impl Running {
-    /// For code outside any instance.
+    /// Returns a handle for calling agents from outside an instance.
     #[must_use]
     pub fn agents(&self) -> Agents {
         self.agents.clone()
     }
 
-    /// Waits until the host ends by itself. Cancel-safe.
+    /// Waits until the host stops. This method is cancel-safe.
     ///
     /// # Errors
-    /// Muster no longer accepts the key or a class.
+    ///
+    /// Fails if Muster no longer accepts the key or a class.
     pub async fn ended(&mut self) -> Result {
         if let Some(outcome) = &self.outcome {
             return outcome.clone();
@@ -190,10 +205,12 @@ impl Running {
         self.outcome.insert(outcome).clone()
     }
 
-    /// Lets running handlers finish, leaves the instances to other hosts, and ends. Clients stay connected.
+    /// Waits for running handlers to finish, and then stops the host. Clients stay connected, and the instances
+    /// move to other hosts.
     ///
     /// # Errors
-    /// The drain took over a minute, or as for [`Running::ended`].
+    ///
+    /// Fails if the shutdown takes more than a minute, and for the same reasons as [`Running::ended`].
     pub async fn drain(mut self) -> Result {
         self.drain.cancel();
         tokio::time::timeout(DRAIN_WITHIN, self.ended())

@@ -12,7 +12,7 @@ use super::limits::PART_BYTES;
 use crate::charset;
 use crate::error::{Error, Result};
 
-/// Names and values, in their order.
+/// HTTP headers as an ordered list of name-value pairs.
 pub type Headers = Vec<(String, String)>;
 
 pub fn find_header<'a>(headers: &'a Headers, name: &str) -> Option<&'a str> {
@@ -30,24 +30,24 @@ pub fn find_query(url: &str, name: &str) -> Option<String> {
 /// A request to an instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// Such as `GET`.
+    /// The HTTP method, such as `GET`.
     pub method: String,
     /// The absolute URL.
     pub url: String,
-    /// Without Muster's own credentials.
+    /// The request headers. Muster credentials are removed.
     pub headers: Headers,
     /// The whole body.
     pub body: Bytes,
 }
 
 impl Request {
-    /// A request without headers, for [`Remote::fetch`](crate::Remote::fetch).
+    /// Creates a request without headers, which you can pass to [`Remote::fetch`](crate::Remote::fetch).
     #[must_use]
     pub fn new(method: &str, url: &str, body: impl Into<Bytes>) -> Self {
         Self { method: method.to_owned(), url: url.to_owned(), headers: Headers::new(), body: body.into() }
     }
 
-    /// The first header of a name, in any case.
+    /// Returns the first header with this name. The name is case-insensitive.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {
         find_header(&self.headers, name)
@@ -60,16 +60,17 @@ impl Request {
         url.split_once("://").map_or(url, |(_, rest)| rest.find('/').map_or("/", |at| &rest[at..]))
     }
 
-    /// The first query parameter of a name, decoded.
+    /// Returns the decoded value of the first query parameter with this name.
     #[must_use]
     pub fn query(&self, name: &str) -> Option<String> {
         find_query(&self.url, name)
     }
 
-    /// Reads the body as JSON.
+    /// Deserializes the body from JSON.
     ///
     /// # Errors
-    /// The body does not fit the type.
+    ///
+    /// Fails if the body does not match the requested type.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
         Ok(serde_json::from_str(&charset::decode(&self.body, self.header("content-type")))?)
     }
@@ -83,34 +84,37 @@ enum Body {
 /// The response to a request.
 #[must_use]
 pub struct Response {
-    /// 200 to 599.
+    /// The HTTP status, from 200 to 599.
     pub status: u16,
-    /// Its headers.
+    /// The response headers.
     pub headers: Headers,
     body: Body,
 }
 
 impl Response {
-    /// With a body of any size, and no headers.
+    /// Creates a response without headers. The body can have any size.
     pub fn new(status: u16, body: impl Into<Bytes>) -> Self {
         Self { status, headers: Headers::new(), body: Body::Whole(body.into()) }
     }
 
-    /// With plain text.
+    /// Creates a plain text response.
     pub fn text(status: u16, text: impl Into<String>) -> Self {
         Self::new(status, text.into()).with_header("content-type", "text/plain; charset=utf-8")
     }
 
-    /// With JSON.
+    /// Creates a JSON response.
     ///
     /// # Errors
-    /// The value cannot be serialized.
+    ///
+    /// Fails if the value cannot be serialized.
     pub fn json(status: u16, value: impl Serialize) -> Result<Self> {
         Ok(Self::new(status, serde_json::to_vec(&value)?).with_header("content-type", "application/json"))
     }
 
-    /// With a body whose parts are sent as they come. The stream is polled only while it is less than 2 MiB ahead of the reader,
-    /// and is dropped when the reader leaves. An error cuts the response.
+    /// Creates a response with a streamed body.
+    ///
+    /// The stream is polled only while it is less than 2 MiB ahead of the client. The stream is dropped if the
+    /// client disconnects. An error from the stream aborts the response.
     pub fn streamed<B: Into<Bytes>>(
         status: u16,
         parts: impl Stream<Item = Result<B>> + Send + 'static,
@@ -128,16 +132,17 @@ impl Response {
         self
     }
 
-    /// The first header of a name, in any case.
+    /// Returns the first header with this name. The name is case-insensitive.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {
         find_header(&self.headers, name)
     }
 
-    /// The whole body.
+    /// Reads the whole body.
     ///
     /// # Errors
-    /// The body's stream failed.
+    ///
+    /// Fails if the body stream returns an error.
     pub async fn bytes(self) -> Result<Bytes> {
         match self.body {
             Body::Whole(body) => Ok(body),
@@ -155,7 +160,9 @@ impl Response {
     pub(crate) async fn send(self, flow: &Flow) -> Result<Outgoing> {
         let Self { status, headers, body } = self;
         if !(200..600).contains(&status) {
-            return Err(Error::new(format_args!("a response cannot have the status {status}")));
+            return Err(Error::new(format_args!(
+                "a response cannot have the status {status}: use a status from 200 to 599"
+            )));
         }
         for (name, value) in &headers {
             HeaderName::try_from(name)?;

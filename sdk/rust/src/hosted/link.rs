@@ -68,7 +68,9 @@ impl Link {
             return Err(lost());
         }
         if self.queue.lock().bytes > BACKLOG_BYTES_MAX {
-            return Err(Error::retryable("the host sends faster than Muster reads"));
+            return Err(Error::retryable(
+                "the host is sending faster than Muster can read: await Context::ready() between sends",
+            ));
         }
         Ok(())
     }
@@ -128,7 +130,9 @@ impl Link {
         let mut queue = self.queue.lock();
         let count = got.checked_sub(queue.acknowledged).and_then(|count| usize::try_from(count).ok());
         let count = count.filter(|count| *count <= queue.written);
-        let count = count.ok_or_else(|| Error::new("Muster's count of frames does not match"))?;
+        let count = count.ok_or_else(|| {
+            Error::new("Muster acknowledged a number of frames that does not match the number this host sent")
+        })?;
         let bytes: usize = queue.frames.drain(..count).map(|frame| frame.len()).sum();
         queue.acknowledged = got;
         queue.written -= count;

@@ -3,14 +3,14 @@
 /// A WebSocket message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// Text.
+    /// A text message.
     Text(String),
-    /// Bytes.
+    /// A binary message.
     Binary(Vec<u8>),
 }
 
 impl Message {
-    /// The text, if it is one.
+    /// Returns the text, or `None` for a binary message.
     #[must_use]
     pub fn as_text(&self) -> Option<&str> {
         match self {
@@ -19,7 +19,7 @@ impl Message {
         }
     }
 
-    /// As bytes.
+    /// Returns the content as bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         match self {

@@ -144,7 +144,7 @@ pub fn stopped() -> Error {
     Error::new("the instance no longer runs in this host")
 }
 
-/// Keeps an instance from going to sleep until it is dropped. It does not hold up a host that drains.
+/// A guard that keeps an instance in memory until the guard is dropped. It does not delay the shutdown of the host.
 #[must_use = "the instance may sleep as soon as this is dropped"]
 pub struct KeepAlive(Arc<Outlet>);
 

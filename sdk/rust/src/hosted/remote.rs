@@ -12,12 +12,13 @@ use super::link::Link;
 use super::outlet::Outlet;
 use crate::error::{Error, Result};
 
-/// Reaches agents from code outside any instance, such as a web handler. It outlasts reconnects.
+/// A handle for calling agents from outside an instance, for example in a web handler. The handle stays valid when
+/// the host reconnects.
 #[derive(Clone)]
 pub struct Agents(Arc<Mutex<Arc<Link>>>);
 
 impl Agents {
-    /// An instance of any class with the same owner, in any host.
+    /// Returns a handle for an instance of any class in the same account. The instance can run on any host.
     pub fn get(&self, class: &str, name: &str) -> Remote {
         Remote::new(Route::Host(self.clone()), 1, class, name)
     }
@@ -42,7 +43,8 @@ pub enum Route {
     Host(Agents),
 }
 
-/// The address of an instance. Using it wakes the instance. Calls may nest eight levels deep.
+/// A handle for another instance. A call through the handle wakes the instance. Calls can be nested up to eight
+/// levels deep.
 #[derive(Clone)]
 #[must_use]
 pub struct Remote {
@@ -58,39 +60,44 @@ impl Remote {
         Self { route, level, class: class.to_owned(), name: name.to_owned(), props: Ok(Json::default()) }
     }
 
-    /// What the instance finds in [`Context::props`](crate::Context::props) if this address wakes it.
+    /// Sets the value that [`Context::props`](crate::Context::props) returns if this handle wakes the instance.
     pub fn props(mut self, props: impl Serialize) -> Self {
         self.props = Json::of(&props);
         self
     }
 
-    /// Waits until the instance has started.
+    /// Wakes the instance and waits until it has started.
     ///
     /// # Errors
-    /// The instance cannot be reached or does not start; see [`Error::is_retryable`].
+    ///
+    /// Fails if the instance is unreachable or cannot start. See [`Error::is_retryable`].
     pub async fn wake(&self) -> Result {
         self.ask(Outgoing::ask("wake")).await.map(drop)
     }
 
-    /// Calls a method. `args` is a tuple or a list: `()`, `(1,)`, `("a", 2)`.
+    /// Calls a method. `args` is a tuple or a list, such as `()`, `(1,)` or `("a", 2)`.
     ///
     /// # Errors
-    /// The method failed, its value does not fit the type, or as for [`Remote::wake`].
+    ///
+    /// Fails if the method fails or its result does not match the requested type. Also fails for the same reasons
+    /// as [`Remote::wake`].
     pub async fn call<T: DeserializeOwned>(&self, method: &str, args: impl Serialize) -> Result<T> {
         let question = Outgoing::ask("call").with("method", method);
         let args = Json::of(&args)?;
         let question = match args.text() {
             "null" => question.with("args", [(); 0]),
             list if list.starts_with('[') => question.json("args", &args),
-            _ => return Err(Error::new("arguments are a tuple or a list, such as `(1,)`")),
+            _ => return Err(Error::new("the arguments must be a tuple or a list, such as `(1,)`")),
         };
         self.ask(question).await?.read()
     }
 
-    /// Sends a request to the instance's `on_request`.
+    /// Sends a request to the instance's `on_request` hook.
     ///
     /// # Errors
-    /// The request is too large, the response is over 2 MiB, or as for [`Remote::wake`].
+    ///
+    /// Fails if the request is too large or the response is larger than 2 MiB. Also fails for the same reasons as
+    /// [`Remote::wake`].
     pub async fn fetch(&self, request: &Request) -> Result<Response> {
         let Request { method, url, headers, body } = request;
         let question =

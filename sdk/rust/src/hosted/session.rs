@@ -78,14 +78,14 @@ impl Runner {
                 _ if self.drain.is_cancelled() => return Ok(()),
                 Ok(socket) => {
                     opened = Some(socket);
-                    Error::new("it has given the last one up")
+                    Error::new("the server ended the previous session")
                 }
                 Err(Ended::Lost(error) | Ended::Cut(error)) => error,
                 Err(Ended::Closed(code, reason)) => Error::new(format_args!("closed with {code} {reason}")),
             };
             // An outage is one line, not one for each attempt.
             if last_error.as_ref() != Some(&error) {
-                (self.log)(&format!("no session with Muster at {}: {error}", self.http.authority()));
+                (self.log)(&format!("no connection to Muster at {}: {error}", self.http.authority()));
             }
             last_error = Some(error);
             if opened.is_none() {
@@ -142,7 +142,7 @@ impl Runner {
         match timeout_at(deadline, Box::pin(greet)).await {
             Ok(Err(Ended::Closed(code @ (1002 | 4403), reason))) => Err(refused(code, &reason)),
             Ok(other) => other,
-            Err(_) => Err(Ended::Lost(Error::new("it did not answer in time"))),
+            Err(_) => Err(Ended::Lost(Error::new("the server did not respond in time"))),
         }
     }
 }
@@ -154,7 +154,7 @@ impl Drop for Runner {
 }
 
 fn refused(code: u16, reason: &str) -> Ended {
-    Ended::Refused(Error::new(format_args!("Muster refused the host ({code}): {reason}")))
+    Ended::Refused(Error::new(format_args!("Muster rejected this host ({code}): {reason}")))
 }
 
 /// Half of the pause to all of it, so that the hosts of a restarted node do not come back at once.
@@ -228,7 +228,7 @@ impl Session<'_> {
             // A process that was frozen finds frames waiting, of instances that run elsewhere by now.
             let received =
                 timeout(SILENCE_MAX, reader.next()).await.ok().filter(|_| since.elapsed() < SILENCE_MAX);
-            match received.ok_or_else(|| Ended::Lost(Error::new("it has been silent for too long")))?? {
+            match received.ok_or_else(|| Ended::Lost(Error::new("the server stopped responding")))?? {
                 Received::Ping(payload) => drop(pings.try_send(payload)),
                 Received::Text(text) => self.dispatch(&text).map_err(Ended::Lost)?,
             }
@@ -264,7 +264,7 @@ impl Session<'_> {
     fn start(&self, number: u64, frame: Box<Incoming>) {
         let (outlet, inbox) = Outlet::new(self.link.clone(), number, self.runner.log.clone());
         let Some(class) = self.runner.classes.iter().find(|class| class.name == frame.class) else {
-            return outlet.fail(0, "this host does not have the class");
+            return outlet.fail(0, "the requested class is not registered on this host");
         };
         let instances = self.instances.clone();
         instances.lock().insert(number, outlet.clone());

@@ -19,8 +19,10 @@ const PAGE_BYTES: usize = 4_096;
 const PAGES_PER_FRAME: usize = 512;
 
 impl<A: Agent> Context<A> {
-    /// Runs one transaction in the instance's database. It is committed if the closure gives `Ok`, and rolled back
-    /// if it fails or panics. Whatever the instance sends inside or after it waits until the change is stored.
+    /// Runs a transaction in the instance's database.
+    ///
+    /// The transaction is committed if the closure returns `Ok`, and rolled back if the closure fails or panics.
+    /// Messages that the instance sends during or after the transaction are delayed until the change is stored.
     ///
     /// ```
     /// # fn add<A: muster_agents::Agent>(context: &muster_agents::Context<A>) -> muster_agents::Result<i64> {
@@ -32,11 +34,13 @@ impl<A: Agent> Context<A> {
     /// ```
     ///
     /// # Errors
-    /// The closure or the commit failed, the database is full, the call is inside another one, or the instance has stopped.
+    ///
+    /// Fails if the closure or the commit fails, the database is full, or the instance has stopped. Nested calls
+    /// also fail.
     pub fn sql<T>(&self, work: impl FnOnce(&Connection) -> Result<T>) -> Result<T> {
         let writing = self.shared.writing.lock();
         let mut database =
-            writing.database.try_borrow_mut().map_err(|_| Error::new("calls of sql cannot be nested"))?;
+            writing.database.try_borrow_mut().map_err(|_| Error::new("calls to sql() cannot be nested"))?;
         database.transact(self.outlet(), work)
     }
 }

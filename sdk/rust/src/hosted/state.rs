@@ -14,12 +14,12 @@ use crate::error::{Error, Result};
 
 pub const READONLY: &str = "Connection is readonly";
 
-/// Who changes the state.
+/// The origin of a state change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source<'a> {
     /// The agent's own code.
     Server,
-    /// A client, with `setState`.
+    /// A client that called `setState`.
     Client(&'a Connection),
 }
 
@@ -33,17 +33,21 @@ impl<A: Agent> Context<A> {
     /// Replaces the state.
     ///
     /// # Errors
-    /// As for [`Context::update`].
+    ///
+    /// Fails for the same reasons as [`Context::update`].
     pub fn set_state(&self, state: A::State) -> Result {
         self.change_state(None, |_| Ok((state, ())))
     }
 
-    /// Changes the state in one step and gives what the closure gives. The state is stored and sent to all clients; whatever the
-    /// instance sends afterwards waits for that.
+    /// Updates the state atomically, and returns the result of the closure.
+    ///
+    /// The new state is stored and sent to all clients before any later message from the instance.
     ///
     /// # Errors
-    /// [`Agent::validate`] refused it, it is too large or no JSON, this event's connection is readonly, or the instance has
-    /// stopped. The state is then unchanged.
+    ///
+    /// Fails if [`Agent::validate`] rejects the state, or if the state is too large or cannot be serialized. Also
+    /// fails if the current connection is read-only or the instance has stopped. After an error, the state is
+    /// unchanged.
     pub fn update<T>(&self, change: impl FnOnce(&mut A::State) -> T) -> Result<T> {
         self.change_state(None, |current| {
             let mut next = current.clone();
@@ -66,10 +70,8 @@ impl<A: Agent> Context<A> {
         }
         let agent = self.shared.agent.upgrade().ok_or_else(stopped)?;
         let writing = self.shared.writing.lock();
-        let _changing = writing
-            .state
-            .try_borrow_mut()
-            .map_err(|_| Error::new("changes of the state cannot be nested"))?;
+        let _changing =
+            writing.state.try_borrow_mut().map_err(|_| Error::new("state updates cannot be nested"))?;
         let (next, given) = change(&self.state())?;
         let (writer, written) = write.unzip();
         agent.validate(&next, writer.map_or(Source::Server, Source::Client))?;
@@ -95,9 +97,9 @@ impl<A: Agent> Context<A> {
 /// The state that a start begins with.
 pub fn load<A: Agent>(agent: &A, outlet: &Outlet, stored: &Json) -> Result<A::State> {
     if stored.is_present() {
-        return stored
-            .read()
-            .map_err(|error| Error::new(format_args!("the stored state does not fit its type: {error}")));
+        return stored.read().map_err(|error| {
+            Error::new(format_args!("the stored state does not match the State type: {error}"))
+        });
     }
     let Some(initial) = agent.initial_state() else { return Ok(A::State::default()) };
     outlet.send_control(Outgoing::new("state").json("value", &encode::<A>(&initial, outlet)?))?;
@@ -108,8 +110,9 @@ fn encode<A: Agent>(state: &A::State, outlet: &Outlet) -> Result<Json> {
     let json = Json::of(state)?;
     limits::check("the state", json.text().len(), outlet.link.sizes().message_bytes_max)?;
     // NaN, for one, is written as `null`. Once stored, it would keep the instance from ever starting again.
-    json.read::<A::State>()
-        .map_err(|error| Error::new(format_args!("the state cannot be read back: {error}")))?;
+    json.read::<A::State>().map_err(|error| {
+        Error::new(format_args!("the new state cannot be deserialized from its own JSON: {error}"))
+    })?;
     Ok(json)
 }
 

@@ -10,20 +10,21 @@ use super::call::Flow;
 use super::frame::Outgoing;
 use crate::error::Result;
 
-/// A task that a hosted agent was given. The handler of a worker gets a [`worker::Task`](crate::worker::Task) instead.
+/// A task that was assigned to a hosted agent. Worker handlers receive a [`worker::Task`](crate::worker::Task)
+/// instead.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(from = "Value")]
 #[non_exhaustive]
 pub struct Task {
-    /// Its id.
+    /// The id of the task.
     pub id: String,
-    /// The agent that wants it done.
+    /// The id of the agent that submitted the task.
     pub client_agent_id: String,
-    /// Which of the provider's capabilities it asks for.
+    /// The requested capability.
     pub capability: String,
-    /// What to work on.
+    /// The input that the client submitted.
     pub input: Value,
-    /// All other fields, as the REST API shows them.
+    /// All other fields of the task, as returned by the REST API.
     pub details: Value,
 }
 
@@ -38,15 +39,15 @@ impl From<Value> for Task {
     }
 }
 
-/// A chunk of a task's stream. Strings convert into it.
+/// A chunk of a task's stream. You can convert a string into a chunk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Chunk {
-    /// Its text.
+    /// The text of the chunk.
     pub content: String,
-    /// Its kind, as in the REST API.
+    /// The kind of chunk, as defined by the REST API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
-    /// An object that readers get with it.
+    /// A JSON object that clients receive with the chunk.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metadata: Option<Value>,
 }
@@ -68,10 +69,11 @@ impl TaskStream {
         Self { flow, sent_bytes: AtomicU64::new(0) }
     }
 
-    /// Sends a chunk, and waits if Muster is behind.
+    /// Sends a chunk. The call waits if the send buffer is full.
     ///
     /// # Errors
-    /// The task was withdrawn, or the chunk is too large.
+    ///
+    /// Fails if the task was withdrawn or the chunk is too large.
     pub async fn send(&self, chunk: impl Into<Chunk>) -> Result {
         let chunk = chunk.into();
         let bytes = serde_json::to_vec(&chunk)?.len() as u64;

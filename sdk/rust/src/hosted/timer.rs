@@ -13,15 +13,15 @@ use crate::error::Result;
 /// When a timer runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum When {
-    /// Once, at a time.
+    /// Runs once at the given time.
     At(SystemTime),
-    /// Once, after a delay.
+    /// Runs once after the given delay.
     After(Duration),
-    /// At an interval of up to 30 days.
+    /// Repeats at an interval of up to 30 days.
     Every(Duration),
-    /// By a cron expression, in UTC.
+    /// Repeats according to a cron expression, in UTC.
     Cron(String),
-    /// As soon as the items queued before it have run.
+    /// Runs as soon as all previously queued items have run.
     Queued,
 }
 
@@ -43,23 +43,23 @@ impl From<When> for Schedule {
 }
 
 impl Schedule {
-    /// Names the timer. It replaces one with the same id.
+    /// Sets the id of the timer. An existing timer with the same id is replaced.
     pub fn id(self, id: &str) -> Self {
         Self { id: Some(id.to_owned()), ..self }
     }
 
-    /// Whether an equal timer that exists is given back in place of a new one. That is the default for those that repeat, so
-    /// `on_start` can set them.
+    /// If true, an identical existing timer is reused. The default is true for repeating timers, so you can safely
+    /// create them in `on_start`.
     pub fn idempotent(self, idempotent: bool) -> Self {
         Self { idempotent: Some(idempotent), ..self }
     }
 
-    /// How often a run is tried. Three times by default.
+    /// Sets the maximum number of tries for each run. The default is 3.
     pub fn attempts(self, attempts: u32) -> Self {
         Self { attempts: Some(attempts), ..self }
     }
 
-    /// The first and the longest pause between tries. 100 ms and 3 s by default.
+    /// Sets the initial and the maximum delay between tries. The defaults are 100 ms and 3 s.
     pub fn backoff(self, first: Duration, longest: Duration) -> Self {
         Self { backoff: Some((first, longest)), ..self }
     }
@@ -88,25 +88,25 @@ impl Schedule {
 #[serde(default)]
 #[non_exhaustive]
 pub struct Timer {
-    /// Names it in its instance.
+    /// The id of the timer, which is unique within its instance.
     pub id: String,
-    /// Tells `on_timer` what to do.
+    /// The name of the action that `on_timer` should perform.
     pub call: String,
-    /// What it was made with.
+    /// The payload that was passed when the timer was created.
     pub payload: Value,
-    /// When it is due, in milliseconds since 1970.
+    /// The Unix time at which the timer is due, in milliseconds.
     pub at: i64,
-    /// The seconds of [`When::After`].
+    /// The delay of a [`When::After`] timer, in seconds.
     pub after_s: Option<f64>,
-    /// The seconds of [`When::Every`].
+    /// The interval of a [`When::Every`] timer, in seconds.
     pub every_s: Option<f64>,
     /// The expression of [`When::Cron`].
     pub cron: Option<String>,
-    /// Whether it is an item of the queue.
+    /// True for a queued item.
     pub queue: bool,
-    /// How often a run is tried.
+    /// The maximum number of tries for each run.
     pub attempts: u32,
-    /// In `on_timer`, which try this is, from 1. Elsewhere 0.
+    /// The number of the current try, starting at 1. Outside `on_timer`, the value is 0.
     pub attempt: u32,
 }
 
@@ -118,10 +118,13 @@ struct Page {
 }
 
 impl<A: Agent> Context<A> {
-    /// Has [`Agent::on_timer`] called later, at least once, whatever is restarted meanwhile.
+    /// Schedules a call to [`Agent::on_timer`]. The call runs at least once, even if the host or the server
+    /// restarts.
     ///
     /// # Errors
-    /// The time is invalid, the payload is over 64 KiB, the instance has 10,000 timers, or it has stopped.
+    ///
+    /// Fails if the time is invalid or the payload is larger than 64 KiB. Also fails if the instance already has
+    /// 10,000 timers or has stopped.
     pub async fn schedule(
         &self,
         when: impl Into<Schedule>,
@@ -132,18 +135,20 @@ impl<A: Agent> Context<A> {
         self.outlet().ask(question).await?.read()
     }
 
-    /// Adds an item to the queue. Items reach [`Agent::on_timer`] in order, one at a time.
+    /// Adds an item to the queue. Items are passed to [`Agent::on_timer`] in order, one at a time.
     ///
     /// # Errors
-    /// As for [`Context::schedule`].
+    ///
+    /// Fails for the same reasons as [`Context::schedule`].
     pub async fn queue(&self, call: &str, payload: impl Serialize) -> Result<Timer> {
         self.schedule(When::Queued, call, payload).await
     }
 
-    /// All timers and queued items, in the order in which they run.
+    /// Returns all timers and queued items, in the order in which they will run.
     ///
     /// # Errors
-    /// The store is away, or the instance has stopped.
+    ///
+    /// Fails if the store is unavailable or the instance has stopped.
     pub async fn timers(&self) -> Result<Vec<Timer>> {
         let mut timers = Vec::new();
         loop {
@@ -156,18 +161,20 @@ impl<A: Agent> Context<A> {
         }
     }
 
-    /// The timer or queued item with an id.
+    /// Returns the timer or queued item with this id.
     ///
     /// # Errors
-    /// As for [`Context::timers`].
+    ///
+    /// Fails for the same reasons as [`Context::timers`].
     pub async fn timer(&self, id: &str) -> Result<Option<Timer>> {
         Ok(self.outlet().ask(Outgoing::ask("schedules").with("id", id)).await?.read::<Page>()?.list.pop())
     }
 
-    /// Removes the timers and queued items that `which` picks, and gives how many those were.
+    /// Removes the timers and queued items for which `which` returns true. Returns the number removed.
     ///
     /// # Errors
-    /// As for [`Context::timers`].
+    ///
+    /// Fails for the same reasons as [`Context::timers`].
     pub async fn cancel_timers(&self, which: impl Fn(&Timer) -> bool) -> Result<usize> {
         let mut cancelled = 0;
         for timer in self.timers().await? {
@@ -176,10 +183,11 @@ impl<A: Agent> Context<A> {
         Ok(cancelled)
     }
 
-    /// Removes a timer or queued item, and gives whether there was one.
+    /// Removes a timer or queued item, and returns whether it existed.
     ///
     /// # Errors
-    /// As for [`Context::timers`].
+    ///
+    /// Fails for the same reasons as [`Context::timers`].
     pub async fn cancel_timer(&self, id: &str) -> Result<bool> {
         self.outlet().ask(Outgoing::ask("cancel").with("id", id)).await?.read()
     }

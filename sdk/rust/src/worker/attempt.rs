@@ -288,9 +288,10 @@ impl Attempt {
             return;
         }
         names.truncate(10);
-        let advice = "If a step was renamed, give it its former name, or it runs again.";
+        let advice =
+            "If you renamed a step, set `formerly` to its former name. Otherwise the step runs again.";
         (self.log)(&format!(
-            "task {}: the replay did not reach the recorded '{}'. {advice}",
+            "task {}: the replay did not reach the recorded operations '{}'. {advice}",
             self.id(),
             names.join("', '")
         ));

@@ -17,17 +17,17 @@ use crate::error::{Error, Result};
 
 const TITLE_CHARS_MAX: usize = 200;
 
-/// The schedule that has started a task.
+/// The schedule that started a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ScheduledBy<'a> {
-    /// Its name.
+    /// The name of the schedule.
     pub name: &'a str,
-    /// The time that the task is for, in the form of RFC 3339.
+    /// The time at which this run was scheduled to start, in RFC 3339 format.
     pub due_at: &'a str,
 }
 
-/// A child that nobody waits for. Awaiting this creates it, and gives its id.
+/// A builder for a background child task. Await it to create the task and get its id.
 #[must_use = "no child is created until this is awaited"]
 pub struct Start {
     task: Task,
@@ -36,7 +36,7 @@ pub struct Start {
     submission: Submission,
 }
 
-/// Adds a turn with an instruction when it is awaited.
+/// A builder for a turn with a hidden instruction. Await it to add the turn.
 #[must_use = "nothing is posted until this is awaited"]
 pub struct Post {
     task: Task,
@@ -63,45 +63,52 @@ fn lacks_conversation(error: &Error) -> bool {
 }
 
 impl Task {
-    /// Whether its message is an instruction, which the end user has neither written nor seen.
+    /// True if the message of this turn is an instruction. An instruction comes from your code and is hidden from
+    /// the end user.
     #[must_use]
     pub fn is_instruction(&self) -> bool {
         self.0.task["is_instruction"] == true
     }
 
-    /// The schedule that has started it.
+    /// The schedule that started this task, if any.
     #[must_use]
     pub fn scheduled_by(&self) -> Option<ScheduledBy<'_>> {
         let by = &self.0.task["schedule"];
         Some(ScheduledBy { name: by["name"].as_str()?, due_at: by["due_at"].as_str()? })
     }
 
-    /// Starts a child as [`Self::call`] does, but does not wait for it. It goes on after this task has completed.
+    /// Starts a child task in the background, and returns its id without waiting for the result. The child keeps
+    /// running after this task completes.
     pub fn start(&self, target: &str, input: impl Serialize) -> Start {
         self.start_to(target, input)
     }
 
-    /// Like [`Self::start`], also for a discovered agent or a deal.
+    /// Like [`Self::start`], but also accepts a discovered agent or a deal.
     pub fn start_to(&self, target: impl Into<Target>, input: impl Serialize) -> Start {
         let target = target.into();
         let submission = Submission::new(self.0.api.clone(), input).to(&target);
         Start { task: self.clone(), target: target.key(), id: None, submission }
     }
 
-    /// A turn with this instruction, for the conversation of this task or its root.
+    /// Adds a turn to the conversation of this task or of its root task. The end user sees the answer, but not the
+    /// instruction.
     pub fn post(&self, instruction: impl Serialize) -> Post {
         let submission = Submission::new(self.0.api.clone(), instruction).instruction();
         Post { task: self.clone(), conversation: None, submission }
     }
 
-    /// Sets the title of the conversation of this task or its root, as a step. It is trimmed, and cut to 200 characters.
+    /// Sets the title of the conversation that this task or its root task belongs to.
+    ///
+    /// The call is recorded as a step. Surrounding whitespace is removed, and the title is truncated to 200
+    /// characters.
     pub async fn set_title(&self, title: &str) -> Result {
         let title: String = title.trim().chars().take(TITLE_CHARS_MAX).collect();
         let (path, patch) = (task_path(self.id(), "/conversation"), json!({ "title": title }));
         let setting = async {
             match self.0.api.request(Method::PATCH, &path, &patch).await {
                 Err(error) if lacks_conversation(&error) => Err(Error::fatal(
-                    "this task is in no conversation: pass `conversation` when you submit it or its root",
+                    "this task is not part of a conversation: pass `conversation` when you submit this \
+                     task or its root task",
                 )),
                 patched => patched.map(|_| Value::Null),
             }
@@ -109,14 +116,16 @@ impl Task {
         once(self, Step::new("set the title").exempt_from_budget(), setting).await.map(drop)
     }
 
-    /// A schedule for this task's end user, in its conversation if it has one.
+    /// Builds a schedule for this task's end user. If this task is part of a conversation, each run adds a turn to
+    /// that conversation.
     pub fn schedule(&self, name: &str, target: &str, input: impl Serialize) -> Scheduling {
         let (task, name) = (self.clone(), name.to_owned());
         let declare: Declare = Box::new(move |user: Option<String>, request: Value| {
             Box::pin(async move {
                 if user.is_some() {
                     return Err(Error::fatal(
-                        "a handler's schedule is for its task's end user, and takes no user",
+                        "task.schedule() does not accept `user`, because the schedule always belongs to \
+                         the task's end user",
                     ));
                 }
                 let path = schedule_path(&task, &name);
@@ -127,7 +136,7 @@ impl Task {
         Scheduling::new(Submission::new(self.0.api.clone(), input).target(target), declare)
     }
 
-    /// The schedules of this task's end user, by name.
+    /// Returns the schedules of this task's end user, sorted by name.
     pub async fn schedules(&self) -> Result<Vec<Value>> {
         let path = task_path(self.id(), "/schedules");
         let listing = async { schedules::list(&self.0.api, &path).await.map(Value::Array) };
@@ -136,7 +145,7 @@ impl Task {
         Ok(serde_json::from_value(listed)?)
     }
 
-    /// Deletes a schedule of this task's end user. Returns whether there was one.
+    /// Deletes a schedule of this task's end user, and returns whether the schedule existed.
     pub async fn delete_schedule(&self, name: &str) -> Result<bool> {
         let path = schedule_path(self, name);
         let deleting = async { schedules::delete(&self.0.api, &path).await.map(Value::Bool) };
@@ -146,12 +155,12 @@ impl Task {
 }
 
 impl Start {
-    /// Names it for replays, which otherwise recognise it by its target and input.
+    /// Identifies this call in a replay. By default, a call is identified by its target and input.
     pub fn id(self, id: &str) -> Self {
         Self { id: Some(id.to_owned()), ..self }
     }
 
-    /// Sets any field of the API's request, such as `deadline_ms`.
+    /// Sets any field of the REST request, such as `deadline_ms`.
     pub fn field(self, name: &str, value: impl Into<Value>) -> Self {
         Self { submission: self.submission.field(name, value), ..self }
     }
@@ -190,17 +199,17 @@ impl IntoFuture for Start {
 }
 
 impl Post {
-    /// A capability or an agent's id. Default: the one that the person has last talked to.
+    /// Sets the capability name or agent id that answers. The default is the target of the end user's last message.
     pub fn target(self, target: &str) -> Self {
         Self { submission: self.submission.target(target), ..self }
     }
 
-    /// Another conversation of the task's end user.
+    /// The name of a different conversation to post to. The conversation belongs to the task's end user.
     pub fn conversation(self, name: &str) -> Self {
         Self { conversation: Some(name.to_owned()), ..self }
     }
 
-    /// Sets any field of the API's request, such as `options`.
+    /// Sets any field of the REST request, such as `options`.
     pub fn field(self, name: &str, value: impl Into<Value>) -> Self {
         Self { submission: self.submission.field(name, value), ..self }
     }
@@ -228,9 +237,9 @@ async fn send(task: &Task, path: &str, mut turn: Value, has_own_key: bool) -> Re
     match task.0.api.post(path, &turn).await {
         // An attempt that was lost before its record has posted this, in other words.
         Err(error) if error.code() == Some("idempotency_mismatch") && !has_own_key => Ok(Value::Null),
-        Err(error) if lacks_conversation(&error) => {
-            Err(Error::fatal("this task is in no conversation: pass `conversation` to say where to post"))
-        }
+        Err(error) if lacks_conversation(&error) => Err(Error::fatal(
+            "this task is not part of a conversation: pass `conversation` to specify where to post",
+        )),
         posted => posted.map(|_| Value::Null),
     }
 }

@@ -21,7 +21,8 @@ use crate::client::{Submission, Target, text};
 use crate::error::{Error, Result};
 use crate::task_type::decode_output;
 
-/// A child task. Awaiting it gives its output, or else the text that it wrote, or its error.
+/// A builder for a child task. Await it to get the child's result or error. If the child returns no result, you get
+/// the text that the child wrote.
 #[must_use = "no child is created until this is awaited"]
 pub struct Call<Output = Value> {
     pub(super) attempt: Arc<Attempt>,
@@ -32,12 +33,12 @@ pub struct Call<Output = Value> {
 }
 
 impl<Output> Call<Output> {
-    /// Names the call for replays, which otherwise recognise it by its target and input.
+    /// Identifies this call in a replay. By default, a call is identified by its target and input.
     pub fn id(self, id: &str) -> Self {
         Self { id: Some(id.to_owned()), ..self }
     }
 
-    /// Sets any field of the API's request, such as `deadline_ms`.
+    /// Sets any field of the REST request, such as `deadline_ms`.
     pub fn field(self, name: &str, value: impl Into<Value>) -> Self {
         Self { submission: self.submission.field(name, value), ..self }
     }
@@ -47,17 +48,19 @@ impl<Output> Call<Output> {
         Self { target: self.target.capability(capability), ..self }.field("capability", capability)
     }
 
-    /// Holds this amount in escrow, and pays it when the child completes.
+    /// Reserves this amount in escrow, and pays it when the child completes.
     pub fn price(self, amount: &str) -> Self {
         self.field("price", amount)
     }
 
-    /// Holds this amount in escrow for the child's [charges](super::Task::charge). The rest is refunded at its end.
+    /// Reserves this amount in escrow for the child's [charges](super::Task::charge). The unused part is refunded
+    /// when the child ends.
     pub fn up_to(self, amount: &str) -> Self {
         self.field("up_to", amount)
     }
 
-    /// Adds the child's output to this task's as it is written. This task keeps its slot while the child runs.
+    /// Copies the child task's output to this task's stream as the child writes it. This task occupies its worker
+    /// slot while the child runs.
     pub fn stream(self) -> Self {
         self.field("stream", true)
     }
@@ -217,7 +220,8 @@ pub(super) fn is_over(status: Status) -> bool {
 pub(super) fn check_input(record: &Record, asked: &str, name: &str) -> Result {
     if record.digest.as_ref().is_some_and(|digest| digest != asked) {
         return Err(Error::diverged(format!(
-            "the call '{name}' differs from the one that an earlier attempt made under this id"
+            "the call '{name}' differs from the call that an earlier attempt made with the same id: \
+             compute its target and input in a step, so that they stay the same in a replay"
         )));
     }
     Ok(())

@@ -12,10 +12,11 @@ use crate::amount::{Amount, invalid_amount};
 use crate::error::Result;
 
 impl Task {
-    /// Moves an amount such as `"0.10"` from the client's escrow to this agent. A replay does not pay it again.
+    /// Charges the task's client an amount such as `"0.10"`, and pays it to this agent. A replay does not charge
+    /// again.
     ///
-    /// If the total would pass [`Self::up_to`], it fails with the code `invalid_amount`, which is not retried. It moves nothing
-    /// if the client is the worker's own agent.
+    /// If the total would exceed [`Self::up_to`], the call fails with the code `invalid_amount`, and is not
+    /// retried. No money moves if this agent is also the client.
     pub async fn charge(&self, amount: &str) -> Result {
         let amount = Amount::parse("a charge", amount)?;
         // The key leaves the amount out, or a replay that computes another one would pay again.
@@ -41,7 +42,7 @@ impl Task {
 async fn pay(task: &Task, operation: &Operation, amount: Amount) -> Result {
     let Operation { attempt, key, .. } = operation;
     let missing = || {
-        invalid_amount(format!("{amount} cannot be charged, because the task was submitted without up_to"))
+        invalid_amount(format!("cannot charge {amount}: the client must set up_to when it submits the task"))
     };
     // A free charge is recorded too, because another agent may continue the task.
     let is_free = task.client() == attempt.agent.id;
@@ -53,7 +54,8 @@ async fn pay(task: &Task, operation: &Operation, amount: Amount) -> Result {
         let total = Amount(state.charged.unwrap_or(earlier).0 + amount.0);
         if let Some(up_to) = up_to.filter(|up_to| total > *up_to) {
             return Err(invalid_amount(format!(
-                "a charge of {amount} would bring the total to {total}, which is above the task's up_to of {up_to}"
+                "cannot charge {amount}: the total would be {total}, which is above the task's up_to \
+                 limit of {up_to}"
             )));
         }
         state.replay.finish(key, |record| record.complete(json!(amount)));

@@ -48,7 +48,7 @@ impl ChildParts {
             }
             "stream.joined" => self.buffer_to = self.buffer_to.max(number("seq")),
             "stream.restart" if number("keep_seq") < relayed && relayed <= self.read_to => {
-                return self.unreadable("restarted", "taken back output that is final in this task");
+                return self.unreadable("restarted", "discarded output that this task already committed");
             }
             "stream.restart" if self.taken_to > number("keep_seq") => self.restart = Some(self.read_to + 1),
             "stream.restart" => self.buffer.retain(|(seq, _)| *seq <= number("keep_seq")),
@@ -127,8 +127,9 @@ impl ChildParts {
 
     fn unreadable(&self, code: &'static str, why: &str) -> Result {
         let message = format!(
-            "the stream of the child {} has {why}. Retry this task without `stream` to use the child's result, \
-             or with this call as `from` to run and pay for a new child",
+            "the output of the child task {} cannot be relayed, because its stream has {why}. To use \
+             the child's result, retry this task without `stream`. To run and pay for a new child, retry \
+             with `from` set to this call",
             self.child
         );
         Err(Error::coded(code, message))

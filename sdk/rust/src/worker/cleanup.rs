@@ -15,7 +15,7 @@ use crate::client::text;
 use crate::error::{Error, Result};
 use crate::task_type::as_task_input;
 
-/// Registers a cleanup when it is awaited. See [`Task::defer`].
+/// A builder for a cleanup task. Await it to register the cleanup. See [`Task::defer`].
 #[must_use = "nothing is deferred until this is awaited"]
 pub struct Defer {
     task: Task,
@@ -25,7 +25,7 @@ pub struct Defer {
     is_typed: bool,
 }
 
-/// A cleanup that has been deferred. Dropping this value does not withdraw it.
+/// A registered cleanup task. Dropping this value does not withdraw the cleanup.
 #[derive(Clone)]
 pub struct Cleanup {
     task: Task,
@@ -33,24 +33,26 @@ pub struct Cleanup {
     id: String,
 }
 
-/// How the task ended that deferred a cleanup.
+/// The outcome of the original task, which is passed to the cleanup tasks that it registered with `defer`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Outcome<'a> {
-    /// The id of that task.
+    /// The id of the original task.
     pub task_id: &'a str,
     /// `completed`, `failed` or `cancelled`.
     pub status: &'a str,
-    /// Its output. This is null if it has none, or if it was deleted or erased.
+    /// The result of the original task. It is null if there is no result, or if the task was deleted or erased.
     pub output: &'a Value,
-    /// Its error, with `type` and `message`. This is null if it has none, or if it was deleted or erased.
+    /// The error of the original task, with `type` and `message`. It is null if there is no error, or if the task
+    /// was deleted or erased.
     pub error: &'a Value,
 }
 
 impl Task {
-    /// Registers a task that the server submits when this one ends, even if it is cancelled while it is parked.
+    /// Registers a cleanup task, which Muster submits when this task ends.
     ///
-    /// Several cleanups run one after another, in reverse order. Deferring is a step, so a replay does not repeat it.
+    /// The cleanup runs even if this task is cancelled while it is parked. Multiple cleanups run one at a time, in
+    /// reverse order of registration. The registration is a step, so a replay does not repeat it.
     ///
     /// ```no_run
     /// # async fn handler(task: muster_agents::worker::Task) -> muster_agents::Result {
@@ -71,7 +73,7 @@ impl Task {
         }
     }
 
-    /// If this task is a cleanup, returns how the task ended that deferred it.
+    /// In a cleanup handler, returns the outcome of the task that called `defer`.
     #[must_use]
     pub fn outcome(&self) -> Option<Outcome<'_>> {
         let outcome = &self.0.task["outcome"];
@@ -121,13 +123,13 @@ impl IntoFuture for Defer {
 }
 
 impl Cleanup {
-    /// The id that the task's list of cleanups shows for it.
+    /// Returns the id of this cleanup, as shown in the task's list of cleanups.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// Withdraws the cleanup, so that it does not run. This is a step too.
+    /// Prevents the cleanup from running. The call is recorded as a step, so a replay does not repeat it.
     pub async fn withdraw(&self) -> Result {
         let Self { task, capability, id } = self;
         let withdrawing = async { send(&task.0, "/cleanups/withdraw", json!({ "id": id })).await.map(drop) };
@@ -142,8 +144,9 @@ fn warn_if_withdrawn(attempt: &Attempt, capability: &str, id: &str) -> Result {
     let is_withdrawn = attempt.state.lock().replay.records.get(&withdrawal).is_some();
     if is_withdrawn && scope != ROOT {
         (attempt.log)(&format!(
-            "task {}: an earlier run of this step withdrew the cleanup '{capability}', and it stays withdrawn. \
-             To cover every try, defer and withdraw it outside the step.",
+            "task {}: the cleanup '{capability}' will not run, because an earlier run of this step \
+             withdrew it. Call defer() and withdraw() outside the step, so that the cleanup applies to \
+             every try.",
             attempt.id()
         ));
     }

@@ -156,7 +156,8 @@ impl Consumer {
                 Ok(reply) if reply["records"] == true => break,
                 Err(error) if error.code() != Some("upgrade_pending") => return Err(error),
                 _ if asked == 0 => (self.process.log)(
-                    "Waiting until all nodes of Muster are upgraded: this library needs step records.",
+                    "Waiting until all nodes of Muster are upgraded. This library needs step records, \
+                     which older nodes do not support.",
                 ),
                 _ => {}
             }
@@ -245,7 +246,10 @@ impl Consumer {
             if let Some(Err(error)) =
                 attempt.lost.run_until_cancelled(Box::pin(supervisor.run(handler))).await
             {
-                (attempt.log)(&format!("task {} could not be ended: {error}", attempt.id()));
+                (attempt.log)(&format!(
+                    "task {}: cannot report the end of the attempt to the server: {error}",
+                    attempt.id()
+                ));
             }
             consumer.attempts.send_modify(|attempts| attempts.retain(|held| !Arc::ptr_eq(held, &attempt)));
         });
@@ -297,7 +301,7 @@ async fn call_handler(consumer: Arc<Consumer>, task: Task, claim: Value) -> Resu
     }
     let attempt = task.0.clone();
     if let Err(error) = attempt.load(claim).await {
-        (attempt.log)(&format!("task {}: its records cannot be read: {error}", attempt.id()));
+        (attempt.log)(&format!("task {}: cannot read the step records: {error}", attempt.id()));
         attempt.stop(StopReason::Lost);
         return Ok(Value::Null);
     }

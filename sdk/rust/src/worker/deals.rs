@@ -17,7 +17,8 @@ use crate::error::{Error, Result};
 /// The reason with which the server rejects a negotiation for its opener.
 const TASK_ENDED: &str = "its task has ended";
 
-/// A negotiation about a price. Awaiting it gives the [`Deal`], or an error with the code `NoDeal` that is not retried.
+/// A builder for a price negotiation. Await it to get the [`Deal`]. If no agreement is reached, it fails with the
+/// code `NoDeal`, and is not retried.
 #[must_use = "no offer is made until this is awaited"]
 pub struct Negotiate {
     task: Task,
@@ -42,21 +43,22 @@ enum Progress {
 }
 
 impl Task {
-    /// Offers an agent a price, and bargains until both have signed or one gives up. The task is parked while it waits.
+    /// Negotiates a price with an agent, starting at `offer`. The task is parked while it waits for a response.
     ///
-    /// This needs the worker's [signing key](super::Worker::signing_key). Pass the deal to [`Self::call_to`].
+    /// The worker must have a [signing key](super::Worker::signing_key). To hire the agent, pass the deal to
+    /// [`Self::call_to`].
     pub fn negotiate(&self, agent: impl Into<Target>, offer: &str) -> Negotiate {
         Negotiate { task: self.clone(), seller: agent.into(), offer: offer.to_owned(), limit: None }
     }
 }
 
 impl Negotiate {
-    /// The highest price that the deal may have. The default is the offer.
+    /// Sets the highest price to agree to. The default is the first offer.
     pub fn limit(self, amount: &str) -> Self {
         Self { limit: Some(amount.to_owned()), ..self }
     }
 
-    /// The capability that the deal is for. The default is the one by which the agent was discovered.
+    /// The capability that the deal covers. The default is the capability that you passed to `discover`.
     pub fn capability(self, capability: &str) -> Self {
         Self { seller: self.seller.capability(capability), ..self }
     }

@@ -24,19 +24,21 @@ use crate::client::api::{escaped, task_path};
 use crate::client::{items, text};
 use crate::error::{Error, Result};
 
-/// What a task's client has sent, or what has come to its callback URL.
+/// An external event for a task. An event comes from a client's `notify` call or from a request to the task's
+/// callback URL.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Event {
-    /// Its name.
+    /// The name of the event.
     pub name: String,
-    /// Its JSON; null if it is no JSON.
+    /// The body parsed as JSON, or null if the body is not JSON.
     pub body: Value,
-    /// The body byte for byte, which a signature covers.
+    /// The exact bytes of the body. Use these bytes to verify a webhook signature.
     pub raw: Vec<u8>,
-    /// A callback's headers, by their names in lower case.
+    /// The HTTP headers of the callback request. Header names are in lower case.
     pub headers: BTreeMap<String, String>,
-    /// A callback's query string as it was sent, without the `?`. It is empty if there was none.
+    /// The raw query string of the callback request, without the `?`. It is empty if the request had no query
+    /// string.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub query: String,
 }
@@ -64,7 +66,7 @@ impl Event {
     }
 }
 
-/// The wait for an event. Awaiting it gives the event.
+/// Waits for an event. Await this value to get the event.
 #[must_use = "nothing is received until this is awaited"]
 pub struct Receive {
     pub(super) attempt: Arc<Attempt>,
@@ -73,12 +75,13 @@ pub struct Receive {
 }
 
 impl Receive {
-    /// After this time it fails with the code `TimedOut`. If the handler returns that, the task is a dead letter.
+    /// Fails with the code `TimedOut` if no event arrives in this time. If the handler returns that error, the task
+    /// fails and is listed as a dead letter.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self }
     }
 
-    /// Like [`Self::timeout`], but it gives `None` after this time.
+    /// Like [`Self::timeout`], but returns `None` when the timeout expires.
     pub async fn within(self, timeout: Duration) -> Result<Option<Event>> {
         Box::pin(self.timeout(timeout).run(true)).await
     }
@@ -112,7 +115,7 @@ impl IntoFuture for Receive {
 }
 
 fn timed_out(name: &str) -> Error {
-    Error::timed_out(format!("the event '{name}' has not come in time"))
+    Error::timed_out(format!("the event '{name}' did not arrive before the timeout"))
 }
 
 /// An operation's place in the line of its name. If it is dropped with an event, as a race's loser is, it gives that back.

@@ -34,19 +34,19 @@ fn to_json(payload: impl Serialize) -> Result<Value> {
 }
 
 impl Task {
-    /// The id of the agent that has submitted the task, and pays for it.
+    /// The id of the agent that submitted the task and pays for it.
     #[must_use]
     pub fn client(&self) -> &str {
         text(&self.0.task["client_agent_id"])
     }
 
-    /// What the task pays when it completes, as a decimal string.
+    /// The price that the client pays when the task completes, as a decimal string.
     #[must_use]
     pub fn price(&self) -> Option<&str> {
         self.0.task["price"].as_str()
     }
 
-    /// How much the handler may [charge](Self::charge) in all, as a decimal string.
+    /// The maximum total that the handler can [charge](Self::charge), as a decimal string.
     #[must_use]
     pub fn up_to(&self) -> Option<&str> {
         self.0.task["up_to"].as_str()
@@ -64,7 +64,8 @@ impl Task {
         self.0.task["trigger"]["message_id"].as_str()
     }
 
-    /// Searches for agents with a capability. It is a step, so a replay gets the same agents.
+    /// Returns the agents that have this capability and match the filters. The search is recorded as a step, so a
+    /// replay returns the same list.
     pub fn discover(&self, capability: &str) -> Discovery {
         let (task, step) = (self.clone(), Step::new(&format!("discover {capability}")));
         Discovery::new(capability, async move |search| {
@@ -72,7 +73,8 @@ impl Task {
         })
     }
 
-    /// Sends an agent a message of this type once, and returns its id. A string is sent as `{"text": …}`.
+    /// Sends a message to an agent exactly once, and returns the message id. A string payload is sent as
+    /// `{"text": payload}`.
     pub async fn send(
         &self,
         agent: impl Into<Target>,
@@ -86,9 +88,9 @@ impl Task {
         request_step(self, step, sending).await
     }
 
-    /// Publishes to a realtime channel of the app that the worker's agent is bound to, as a step.
+    /// Publishes data to a realtime channel. The worker's agent must be bound to the app that owns the channel.
     ///
-    /// On a channel without history, a crash during this step can publish the data twice.
+    /// If the channel does not store history, a worker crash can cause the data to be published twice.
     pub async fn publish(&self, channel: &str, data: impl Serialize) -> Result {
         let data = to_json(data)?;
         let step = Step::new(&format!("publish to {channel}")).with_effect(digest(data.clone()));
@@ -110,7 +112,7 @@ async fn publish(task: &Task, channel: &str, data: Value) -> Result {
                 "To publish, bind this agent to an app with `muster app bind APP {}`.",
                 task.0.agent.id
             );
-            Err(Error::coded("unauthorized", format!("{advice} Muster said: {error}")))
+            Err(Error::coded("unauthorized", format!("{advice} The server responded: {error}")))
         }
         published => published.map(drop),
     }

@@ -14,7 +14,8 @@ pub fn check_language(page: &Value) -> Result {
     let mut languages = records.filter_map(|record| record["state"]["language"].as_str());
     let Some(language) = languages.find(|language| *language != LANGUAGE) else { return Ok(()) };
     Err(Error::diverged(format!(
-        "this task's steps were recorded in another language ({language}), which the {LANGUAGE} library \
-         cannot replay: retry the task with a {language} worker, and give the ported handler a new version"
+        "this task's steps were recorded in another language ({language}), so the {LANGUAGE} library \
+         cannot replay them. Retry the task with a {language} worker, and give the ported handler a new \
+         version"
     )))
 }

@@ -4,7 +4,8 @@ use log::{Level, Log, Metadata, Record};
 
 use super::attempt::PLACE;
 
-/// Keeps a line with the task and step that the caller runs in, if any. For a layer of `tracing`, or in place of a logger.
+/// Stores a log line with the current task and step. Does nothing outside a handler. Call this function directly or
+/// from a `tracing` layer.
 pub fn log_to_task(level: Level, line: &str) {
     let level = match level {
         Level::Error => "error",
@@ -16,7 +17,7 @@ pub fn log_to_task(level: Level, line: &str) {
         PLACE.try_with(|(attempt, key)| attempt.state.lock().replay.log(key, level, line));
 }
 
-/// Wraps a program's logger, so that what a handler logs is also kept with its task.
+/// Wraps your logger, so that the log lines of a handler are also stored with its task.
 pub struct TaskLogger<L>(pub L);
 
 impl<L: Log> Log for TaskLogger<L> {

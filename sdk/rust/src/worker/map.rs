@@ -28,17 +28,17 @@ const PULL_BYTES: usize = 128 * 1024;
 /// About the size of a record without its result.
 const RECORD_BYTES: usize = 600;
 
-/// The end of one child of a [`Map`].
+/// The result of one child task of a [`Map`].
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct MapResult {
-    /// The place of its input.
+    /// The index of the child's input.
     pub index: usize,
-    /// Its output, or else the text that it wrote, or its error.
+    /// The result or error of the child. If the child returned no result, this is the text that the child wrote.
     pub output: Result<Value>,
 }
 
-/// A child for each of many inputs. [`Self::next`] gives their results as they end.
+/// Runs one child task for each input. [`Self::next`] returns the results in the order in which the children end.
 #[must_use = "no child is created until `next` is awaited"]
 pub struct Map {
     attempt: Arc<Attempt>,
@@ -55,12 +55,12 @@ impl Map {
         Self { attempt, target, inputs, limit: LIMIT, id: None, fields: Vec::new(), mapping: None }
     }
 
-    /// How many children may be open at once.
+    /// Sets the maximum number of unfinished child tasks at any time.
     pub fn limit(self, limit: usize) -> Self {
         Self { limit, ..self }
     }
 
-    /// Names it for replays, which otherwise recognise it by its target and inputs.
+    /// Identifies this map in a replay. By default, a map is identified by its target and inputs.
     pub fn id(self, id: &str) -> Self {
         Self { id: Some(id.to_owned()), ..self }
     }
@@ -71,7 +71,7 @@ impl Map {
         self
     }
 
-    /// Waits for the next child to end. `None` once all have.
+    /// Waits for the next child to end. Returns `None` after all children have ended.
     pub async fn next(&mut self) -> Result<Option<MapResult>> {
         let mapping = match self.mapping.take() {
             Some(mapping) => mapping,
@@ -83,7 +83,7 @@ impl Map {
     fn start(&self) -> Result<Mapping> {
         let Self { attempt, target, id, .. } = self;
         if self.limit == 0 {
-            return Err(Error::fatal("the limit of a map is a number from 1"));
+            return Err(Error::fatal("the `limit` of task.map() must be a number that is 1 or more"));
         }
         let inputs = self.inputs.as_ref().map_err(|error| error.clone().into_fatal())?;
         let digests: Vec<_> = inputs.iter().map(|input| digest(json!([target.key(), input]))).collect();
@@ -152,7 +152,8 @@ impl Mapping {
     fn swapped(&self) -> Error {
         let label = &self.label;
         Error::diverged(format!(
-            "the maps to {label} began in another order in an earlier attempt: give each an id"
+            "the map() calls to {label} started in a different order than in an earlier attempt: give \
+             each call an id"
         ))
     }
 

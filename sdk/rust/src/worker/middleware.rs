@@ -12,7 +12,7 @@ use super::operation::Operation;
 use super::task::Task;
 use crate::error::{Error, Result};
 
-/// Awaiting this runs the remaining middleware and then the handler or step, and gives its result as JSON.
+/// A future that runs the remaining middleware and then the handler or step. It resolves to the result as JSON.
 pub type Next = BoxFuture<'static, Result<Value>>;
 
 pub type Middleware = Arc<dyn Fn(Invocation, Next) -> Next + Send + Sync>;
@@ -23,13 +23,13 @@ pub type Middleware = Arc<dyn Fn(Invocation, Next) -> Next + Send + Sync>;
 pub struct Invocation {
     /// Whether a handler or a step is about to run.
     pub kind: InvocationKind,
-    /// The handler's capability, or the step's name.
+    /// The capability name for a handler, or the step name for a step.
     pub name: String,
-    /// The task that it runs for.
+    /// The current task.
     pub task: Task,
 }
 
-/// What an [`Invocation`] runs. It is displayed as `handler` or `step`.
+/// The kind of code that an [`Invocation`] runs. It is displayed as `handler` or `step`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum InvocationKind {

@@ -1,4 +1,4 @@
-//! Serves capabilities: takes their tasks, streams the answers, and continues after waits and restarts.
+//! Runs task handlers, streams their output, and resumes tasks after waits and restarts.
 //!
 //! ```no_run
 //! use muster_agents::{Result, Worker, worker::Task};
@@ -114,7 +114,7 @@ const KEY_NAME: &str = "MUSTER_KEY";
 
 type Handler = Arc<dyn Fn(Task) -> BoxFuture<'static, Result<Value>> + Send + Sync>;
 
-/// Takes tasks from Muster, and runs their handlers.
+/// Claims tasks from Muster and runs their handlers.
 #[must_use = "a worker does nothing until it is run"]
 pub struct Worker {
     api: Arc<Api>,
@@ -130,12 +130,13 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// A worker with an agent's key.
+    /// Creates a worker that uses an agent key.
     pub fn new(url: &str, key: &str) -> Result<Self> {
         Ok(Self::of(Api::new(url, key, KEY_NAME)?))
     }
 
-    /// A worker whose key changes. `key` is called for each request and connection, and again if Muster refuses it.
+    /// Creates a worker for a key that changes. The worker calls `key` for each request and connection, and calls
+    /// it again if the server rejects the key.
     pub fn with_key_fn<F>(url: &str, key: impl Fn() -> F + Send + Sync + 'static) -> Result<Self>
     where
         F: Future<Output = Result<String>> + Send + 'static,
@@ -157,12 +158,13 @@ impl Worker {
         }
     }
 
-    /// Uses `MUSTER_URL` and `MUSTER_KEY`, from the environment or `./.env`.
+    /// Creates a worker from `MUSTER_URL` and `MUSTER_KEY`, which are read from the environment or from `./.env`.
     pub fn from_env() -> Result<Self> {
         Self::new(&settings::url(), &settings::key(KEY_NAME)?)
     }
 
-    /// Adds the handler of a capability, which runs up to `slots` tasks at once.
+    /// Registers the handler of a capability. The worker runs up to `slots` tasks of this capability at the same
+    /// time.
     pub fn task<T, F>(
         self,
         capability: &str,
@@ -196,7 +198,8 @@ impl Worker {
         self
     }
 
-    /// Like [`Self::task_with`], for a handler that gets its input as a type. Another input fails the task without a retry.
+    /// Like [`Self::task_with`], but the handler also receives the deserialized input. A task with an invalid input
+    /// fails without retrying.
     pub fn typed_task<Input, Output, F>(
         self,
         task_type: TaskType<Input, Output>,
@@ -214,14 +217,17 @@ impl Worker {
         })
     }
 
-    /// Adds the handler for messages of a type. Each message becomes a task for one process, with the payload as its input.
-    /// Completing that task acknowledges the message, and its final failure rejects the message.
+    /// Registers the handler for messages of this type.
     ///
-    /// Two types are special:
+    /// Each message runs as a task on one worker, with the payload as its input. The message is acknowledged if the
+    /// task completes, and rejected if the task fails after all its tries.
     ///
-    /// * For `"vote"`, [`Task::text`] is a team's question. Return one of [`Task::options`], or `None` to abstain.
-    /// * For `"offer"`, the input has a buyer's `amount` and `terms`, and the `price` that accepting would sign. Return `true`
-    ///   to accept, an amount to counter, or `false` to reject. This needs a [signing key](Self::signing_key).
+    /// The special type `"vote"` handles team votes. [`Task::text`] contains the question. Return one of
+    /// [`Task::options`], or return `None` to abstain.
+    ///
+    /// The special type `"offer"` handles price offers, and requires a [signing key](Self::signing_key). The input
+    /// contains the buyer's `amount` and `terms`, and the `price` that applies if you accept. Return `true` to
+    /// accept, `false` to reject, or an amount to make a counter-offer.
     pub fn on<T, F>(
         self,
         kind: &str,
@@ -249,27 +255,34 @@ impl Worker {
         self.task_with(&format!("on:{kind}"), HandlerOptions { is_trigger: true, ..options }, handler)
     }
 
-    /// The Ed25519 seed that signs offers: 32 bytes as base64 or hex. The default is `MUSTER_SIGNING_KEY`, from the environment
-    /// or `./.env`. If the agent has no public key yet, the worker registers this one's.
+    /// Sets the Ed25519 seed for signing offers. The seed has 32 bytes, encoded as base64 or hex.
+    ///
+    /// The default is `MUSTER_SIGNING_KEY` from the environment or from `./.env`. If the agent has no public key
+    /// yet, the worker registers the public key of this seed.
     pub fn signing_key(self, seed: &str) -> Self {
         Self { signing_key: Some(seed.to_owned()), ..self }
     }
 
-    /// The name that attempts and the console show, and that [sticky](HandlerOptions::sticky) tasks return to.
-    /// The default is `MUSTER_WORKER_NAME`, or else `host:pid`.
+    /// Sets the name that identifies the worker in attempts and in the console.
+    ///
+    /// Muster also uses the name to route [sticky](HandlerOptions::sticky) tasks. The default is
+    /// `MUSTER_WORKER_NAME`, or `host:pid` if that is not set.
     pub fn name(self, name: &str) -> Self {
         Self { name: Some(name.to_owned()), ..self }
     }
 
-    /// Answers HTTP health probes on this port with 200 or 503. The default is `MUSTER_PROBE_PORT`, or else no probes.
+    /// Serves HTTP health probes on this port. The default is `MUSTER_PROBE_PORT`. Without a port, probes are
+    /// disabled.
     ///
-    /// `/live` fails once the Tokio runtime has been blocked for five seconds. `/ready` also fails while the worker is
-    /// disconnected or draining. The worker listens on all interfaces, unless `MUSTER_PROBE_HOST` names one.
+    /// The probes respond with 200 or 503. `/live` fails after the Tokio runtime has been blocked for five seconds.
+    /// `/ready` also fails while the worker is disconnected or shutting down. The worker listens on all interfaces
+    /// unless you set `MUSTER_PROBE_HOST`.
     pub fn probe_port(self, port: u16) -> Self {
         Self { probe_port: Some(port), ..self }
     }
 
-    /// Wraps each run of a handler and each try of its steps. The middleware that was added first is the outermost.
+    /// Registers a function that wraps every run of a handler and every try of a step. The first middleware that
+    /// you register is the outermost.
     ///
     /// ```no_run
     /// # fn main() -> muster_agents::Result {
@@ -279,9 +292,11 @@ impl Worker {
     /// # Ok(()) }
     /// ```
     ///
-    /// Replayed steps do not call it. When a task is parked or stopped, the middleware is dropped with the handler and sees
-    /// no error. A panic is an error of the handler. A span or task-local value that you put around a handler's `next` also
-    /// covers its steps, but one around a step's `next` is not visible to that step's code.
+    /// Middleware is not called for steps whose results are replayed. When a task is parked or stopped, the
+    /// middleware is dropped with the handler and receives no error. A panic is treated as an error of the handler.
+    ///
+    /// If you wrap a handler's `next` in a span or a task-local value, the steps of the handler also see it. If you
+    /// wrap a step's `next`, the code of that step does not see it.
     pub fn middleware<F>(mut self, middleware: impl Fn(Invocation, Next) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<Value>> + Send + 'static,
@@ -290,18 +305,22 @@ impl Worker {
         self
     }
 
-    /// How long running steps may take once the worker is stopped. The default is 25 s, and `MUSTER_DRAIN_SECONDS` overrides
-    /// this option. A draining worker hands each task over before its next step, and releases the rest after this time.
+    /// Sets how long the worker waits for running steps during shutdown. The default is 25 seconds.
+    /// `MUSTER_DRAIN_SECONDS` overrides this option.
+    ///
+    /// During shutdown, the worker returns each task to the queue before its next step. After this time, the worker
+    /// returns all remaining tasks.
     pub fn drain_timeout(self, drain_timeout: Duration) -> Self {
         Self { drain_timeout, ..self }
     }
 
-    /// Where its log goes instead of standard error.
+    /// Sends the worker's log to this function instead of standard error.
     pub fn log(self, log: impl Fn(&str) + Send + Sync + 'static) -> Self {
         Self { log: Arc::new(log), ..self }
     }
 
-    /// Serves until SIGTERM or Ctrl-C, or until Muster refuses it. A second signal releases its tasks at once.
+    /// Runs the worker until the process receives SIGTERM or Ctrl-C, or until the server rejects the worker. A
+    /// second signal immediately returns all tasks to the queue.
     pub async fn run(self) -> Result {
         let signals = Signals::listen()?;
         let _on_drop = self.release.clone().drop_guard();
@@ -309,7 +328,8 @@ impl Worker {
         self.start(drain, Some(signals))?.await?
     }
 
-    /// Like [`Self::run`], but until `shutdown` returns. Dropping the future releases its tasks.
+    /// Like [`Self::run`], but stops when `shutdown` resolves. Dropping the future returns the worker's tasks to
+    /// the queue.
     pub async fn serve(self, shutdown: impl Future<Output = ()>) -> Result {
         let _on_drop = self.release.clone().drop_guard();
         let drain = self.release.child_token();
@@ -321,14 +341,15 @@ impl Worker {
         ended.await?
     }
 
-    /// The record of the key's agent.
+    /// Returns the agent that the worker's key belongs to.
     pub async fn agent(&self) -> Result<Value> {
         self.api.get("/api/v1/agents/me").await.map_err(with_advice)
     }
 }
 
 fn with_advice(error: Error) -> Error {
-    let advice = "Set MUSTER_KEY to an agent's key with all scopes, such as the one from `muster init`.";
+    let advice =
+        "Set MUSTER_KEY to an agent key that has all scopes, such as the key that `muster init` creates.";
     if matches!(error.code(), Some("not_found" | "forbidden")) {
         Error::coded("forbidden", advice)
     } else {

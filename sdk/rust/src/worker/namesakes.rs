@@ -97,7 +97,8 @@ impl Namesakes {
         }
         if self.overruled.contains(digest) {
             return Err(Error::diverged(format!(
-                "the steps named '{name}' began in another order than in an earlier attempt: put each into a step with an id"
+                "the steps named '{name}' started in a different order than in an earlier attempt: wrap \
+                 each of them in a step that has an id"
             )));
         }
         if let Some(number) = self.first_untaken(digest) {
@@ -154,7 +155,8 @@ impl Namesakes {
         let recorded: usize = self.by_digest.values().map(VecDeque::len).sum();
         if self.is_unordered && recorded > 0 && (recorded > 1 || self.count > 1) {
             return Err(Error::diverged(format!(
-                "the steps named '{name}' begin in an order that can vary: give each an id"
+                "the steps named '{name}' can start in any order, so a replay cannot distinguish them: \
+                 give each step an id"
             )));
         }
         Ok(self.key_by_place())
@@ -173,8 +175,9 @@ impl Namesakes {
 
 fn repeated(name: &str, what: &str) -> Error {
     Error::diverged(format!(
-        "'{name}' {what} what an earlier attempt did, because the arguments or the order have changed: \
-         compute amounts and payloads in a step, and put each parallel branch into a step with an id"
+        "'{name}' {what} an operation of an earlier attempt, because the arguments or the order of \
+         operations changed. Compute amounts and payloads in a step, and wrap each parallel branch in a \
+         step that has an id"
     ))
 }
 

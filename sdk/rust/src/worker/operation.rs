@@ -106,7 +106,8 @@ impl Operation {
             .flatten()
         {
             (attempt.log)(&format!(
-                "task {}: step '{name}' wrote too much to be kept, so this retry lacks its output",
+                "task {}: step '{name}' wrote too much output to store, so that output is missing from \
+                 this retry",
                 attempt.id()
             ));
         }

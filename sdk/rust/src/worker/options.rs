@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-/// How a worker runs one handler, for [`Worker::task_with`](super::Worker::task_with).
+/// The options of a handler, which you pass to [`Worker::task_with`](super::Worker::task_with).
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct HandlerOptions {
@@ -23,7 +23,7 @@ pub struct HandlerOptions {
 }
 
 impl HandlerOptions {
-    /// The handler runs up to so many tasks at once.
+    /// Creates options for a handler that runs up to `slots` tasks at the same time.
     pub fn slots(slots: usize) -> Self {
         Self {
             slots,
@@ -40,48 +40,57 @@ impl HandlerOptions {
         }
     }
 
-    /// A task takes this version with its first step, and from then on goes only to workers that have or continue it.
+    /// The version of the handler.
+    ///
+    /// A task is pinned to this version when it records its first step. After that, a worker can continue the task
+    /// only if it has the same version or lists that version in `continues`.
     pub fn version(self, version: u32) -> Self {
         Self { version: Some(version), ..self }
     }
 
-    /// Other versions whose tasks this handler can continue.
+    /// Lets this handler continue tasks that are pinned to the listed versions.
     pub fn continues(self, versions: &[u32]) -> Self {
         Self { continues: versions.to_vec(), ..self }
     }
 
-    /// For each attempt. One that takes longer is dropped, fails with the code `TimedOut`, and uses a try.
+    /// Sets the time limit for each attempt. An attempt that takes longer is dropped, fails with the code
+    /// `TimedOut`, and counts as a failed try.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self }
     }
 
-    /// A woken task, or a conversation's next turn, waits up to 30 s for the worker that ran it last, if that is connected.
-    /// [`Task::moved`](super::Task::moved) tells the handler when it runs elsewhere.
+    /// Runs a resumed task or the next turn on the same worker as before.
+    ///
+    /// If that worker is connected, the task waits for it for up to 30 seconds. [`Task::moved`](super::Task::moved)
+    /// is true if the task runs on a different worker.
     pub fn sticky(self) -> Self {
         self.sticky_for(Duration::from_secs(30))
     }
 
-    /// Like [`Self::sticky`], with another wait of at most an hour. Zero turns it off.
+    /// Like [`Self::sticky`], but with a custom wait of up to one hour. A wait of zero disables sticky routing.
     pub fn sticky_for(self, wait: Duration) -> Self {
         Self { sticky: Some(wait).filter(|wait| wait.as_millis() > 0), ..self }
     }
 
-    /// The JSON Schema of the input, such as `schemars::schema_for!(Order)`, for the doors and the console to show.
+    /// Sets the JSON Schema of the input, such as `schemars::schema_for!(Order)`. Protocol endpoints and the
+    /// console show this schema.
     pub fn input_schema(self, schema: impl Into<Value>) -> Self {
         Self { input_schema: schema.into(), ..self }
     }
 
-    /// The handler takes only tasks that have this amount in escrow, such as `"4"`, or that have an agreement.
+    /// Sets the price of each task, such as `"4"`. The handler accepts a task only if it has this amount in escrow
+    /// or has a negotiated agreement.
     pub fn price(self, amount: &str) -> Self {
         Self { price: Some(amount.to_owned()), ..self }
     }
 
-    /// The worker negotiates from its price down to this amount. It needs a [signing key](super::Worker::signing_key).
+    /// Sets the lowest price to agree to. The worker negotiates automatically, starting from its price. This option
+    /// requires a [signing key](super::Worker::signing_key).
     pub fn floor(self, amount: &str) -> Self {
         Self { floor: Some(amount.to_owned()), ..self }
     }
 
-    /// Handoffs for this capability are accepted at once, and run as its tasks.
+    /// Accepts handoffs for this capability automatically, and runs them as ordinary tasks.
     pub fn handoffs(self) -> Self {
         Self { handoffs: true, ..self }
     }

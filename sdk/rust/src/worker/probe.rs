@@ -40,7 +40,11 @@ pub async fn listen(port: u16) -> Result<TcpListener> {
         None if cfg!(windows) => TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await,
         None => TcpListener::bind(&everywhere[..]).await,
     };
-    bound.map_err(|error| invalid(format!("The health probe cannot listen on port {port}: {error}.")))
+    bound.map_err(|error| {
+        invalid(format!(
+            "The health probe cannot listen on port {port} ({error}): set MUSTER_PROBE_PORT to a free port."
+        ))
+    })
 }
 
 pub async fn serve(listener: Option<TcpListener>, check: Check<'_>) -> ! {

@@ -67,7 +67,8 @@ impl Process {
         if timeout(UNWIND_WITHIN, attempt.running.wait()).await.is_err() {
             let id = attempt.id();
             (self.log)(&format!(
-                "task {id}: its handler is still running {UNWIND_WITHIN:?} after it was stopped"
+                "task {id}: the handler is still running {UNWIND_WITHIN:?} after it was stopped. Check \
+                 task.is_cancelled() regularly in long-running code."
             ));
         }
         self.unwinding.lock().retain(|other| !Arc::ptr_eq(other, attempt));

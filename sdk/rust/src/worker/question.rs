@@ -21,7 +21,7 @@ use crate::error::{Error, Result};
 /// Leaves room for a suffix within the server's 128.
 const ID_CHARS_MAX: usize = 120;
 
-/// A question. Awaiting it gives the answer.
+/// A builder for a question. Await it to get the answer.
 #[must_use = "nothing is asked until this is awaited"]
 pub struct Question<T> {
     attempt: Arc<Attempt>,
@@ -37,32 +37,35 @@ impl<T: DeserializeOwned> Question<T> {
         Self { attempt, fields, id: None, timeout: None, answer: PhantomData }
     }
 
-    /// The id under which the question is answered. By default it is derived from the question's content.
+    /// The id that clients use to answer the question. By default, the id is derived from the content of the
+    /// question.
     pub fn id(self, id: &str) -> Self {
         Self { id: Some(id.to_owned()).filter(|id| !id.is_empty()), ..self }
     }
 
-    /// Who may answer: `client`, or `owner`, which excludes the end user.
+    /// Specifies who can answer: `client` or `owner`. With `owner`, the end user cannot answer.
     pub fn to(self, respondent: &str) -> Self {
         self.with("to", respondent.into())
     }
 
-    /// The id of the tool call that it is about. Without one, an approval writes its own.
+    /// Sets the id of the tool call that the question refers to. If you do not set an id, an approval writes a tool
+    /// call part to represent the request.
     pub fn call(self, id: &str) -> Self {
         self.with("call", id.into())
     }
 
-    /// A JSON Schema of the answer.
+    /// The JSON Schema that describes a valid answer.
     pub fn schema(self, schema: Value) -> Self {
         self.with("schema", schema)
     }
 
-    /// The answer after the timeout. Without one the task fails then.
+    /// Sets the answer to use when the question expires. Without a default answer, the task fails when the question
+    /// expires.
     pub fn default(self, answer: impl Into<Value>) -> Self {
         self.with("default", answer.into())
     }
 
-    /// How long it stays open; 7 days by default.
+    /// Sets how long the question stays open. The default is 7 days.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self }
     }
@@ -89,8 +92,10 @@ impl<T: DeserializeOwned> Question<T> {
         let operation = Operation::begin(&self.attempt, identity).await?;
         let about = |what: &str| format!("the question '{name}' {what}");
         if operation.read(|record| record.digest != Some(asked)) == Some(true) {
-            let error =
-                Error::diverged(about("differs from the one that an earlier attempt asked under this id"));
+            let error = Error::diverged(about(
+                "differs from the question that an earlier attempt asked with the same id: compute \
+                     its content in a step, so that it stays the same in a replay",
+            ));
             return Err(self.attempt.fail_with(error));
         }
         if operation.is_finished() {
@@ -104,7 +109,7 @@ impl<T: DeserializeOwned> Question<T> {
             return Err(Error::fatal(about(&format!("was answered with an error: {}", as_text(error)))));
         }
         T::deserialize(&answer["value"])
-            .map_err(|error| Error::fatal(about(&format!("got an unfit answer: {error}"))))
+            .map_err(|error| Error::fatal(about(&format!("received an answer of the wrong type: {error}"))))
     }
 
     async fn ask(&mut self, operation: &Operation, name: &str) -> Result {

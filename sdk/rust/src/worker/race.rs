@@ -18,10 +18,10 @@ use crate::error::{Error, Result};
 
 type Branch<'a, T> = (String, BoxFuture<'a, Result<T>>);
 
-/// A race between branches.
+/// Runs several branches concurrently.
 ///
-/// Awaiting it gives the name and the result of the branch that has ended first, or its error. The others are dropped, and
-/// their questions, children and sleeps are withdrawn.
+/// Await the race to get the name and result of the first branch to finish. If that branch fails, you get its
+/// error. The losing branches are dropped, and their questions, child tasks and sleeps are cancelled.
 #[must_use = "no branch runs until this is awaited"]
 pub struct Race<'a, T> {
     attempt: Arc<Attempt>,
@@ -34,7 +34,8 @@ impl<'a, T: Serialize + DeserializeOwned + Send> Race<'a, T> {
         Self { attempt, id: None, branches: Vec::new() }
     }
 
-    /// Tells it from other races with the same branches, where their order can vary.
+    /// Distinguishes races that have the same branch names. Set an id if those races can start in a different order
+    /// in each run.
     pub fn id(self, id: &str) -> Self {
         Self { id: Some(id.to_owned()), ..self }
     }
@@ -55,7 +56,9 @@ impl<'a, T: Serialize + DeserializeOwned + Send> Race<'a, T> {
         let label = names.join(", ");
         names.sort_unstable();
         if names.is_empty() || names.windows(2).any(|pair| pair[0] == pair[1]) {
-            return Err(Error::fatal("a race needs branches, each with a name of its own"));
+            return Err(Error::fatal(
+                "task.race() needs at least one branch, and each branch must have a unique name",
+            ));
         }
         let name = format!("race:{}", id.as_ref().unwrap_or(&label));
         let recognition = if id.is_some() { Recognition::Place } else { Recognition::Step };
@@ -91,8 +94,12 @@ async fn first_of<T: Serialize>(
     if let Some(winner) = branches.iter().position(has_won) {
         branches = vec![branches.swap_remove(winner)];
     } else if race.earlier == Some(Status::Completed) {
-        let message =
-            format!("the race {} no longer has the branch {}, which has won", race.key, race.value()?);
+        let message = format!(
+            "the race '{}' no longer has the branch '{}', which won in an earlier attempt: restore \
+                 that branch",
+            race.key,
+            race.value()?
+        );
         return Err(attempt.fail_with(Error::diverged(message)));
     }
     let (names, works): (Vec<_>, Vec<_>) = branches.into_iter().unzip();

@@ -43,7 +43,9 @@ pub fn expand(entry: &Entry) -> Result<Vec<Entry>> {
     };
     let (price, floor) = (parse("price", &options.price)?, parse("floor", &options.floor)?);
     if floor > price {
-        return Err(invalid_amount(format!("the floor of '{name}' needs a price that is at least as high")));
+        return Err(invalid_amount(format!(
+            "the `floor` of '{name}' requires a `price`, and must not be higher than that price"
+        )));
     }
     let handler: Handler = match price {
         _ if answers_offers(entry) => Arc::new(move |task| Box::pin(offers::decide(task, own.clone()))),
@@ -75,7 +77,8 @@ async fn run_if_paid(task: Task, price: Amount, handler: Handler) -> Result<Valu
     {
         let capability = text(&view["capability"]);
         return Err(Error::fatal(format!(
-            "'{capability}' has a price of {price}, but this task has {held} in escrow"
+            "the price of '{capability}' is {price}, but this task has {held} in escrow: submit the \
+             task with that price, or negotiate a deal"
         )));
     }
     handler(task).await
@@ -103,7 +106,10 @@ fn changes_of(entries: &[Entry]) -> Value {
 
 pub async fn register(api: &Api, entries: &[Entry], seed: Option<String>) -> Result<OwnAgent> {
     if entries.is_empty() || entries.iter().any(|(_, options, _)| options.slots == 0) {
-        return Err(Error::coded("no_handler", "A worker needs handlers, each with at least one slot."));
+        return Err(Error::coded(
+            "no_handler",
+            "A worker needs at least one handler, and each handler needs at least one slot.",
+        ));
     }
     let mut signing = None;
     // The key is checked first, or a worker that cannot start would invite offers that nobody answers.
@@ -117,7 +123,11 @@ pub async fn register(api: &Api, entries: &[Entry], seed: Option<String>) -> Res
     if agent["handlers"].is_null()
         && let Some((name, _)) = declared.find(|(_, terms)| !terms.is_null())
     {
-        let message = format!("{} has ignored the declaration of '{name}': upgrade the server.", api.url);
+        let message = format!(
+            "the server at {} is too old for the handler '{name}': upgrade the server to use `price`, \
+             `floor`, `handoffs` or `worker.on`.",
+            api.url
+        );
         return Err(Error::coded("server_too_old", message));
     }
     Ok(signing.unwrap_or_else(|| OwnAgent::new(text(&agent["id"]), seed)))

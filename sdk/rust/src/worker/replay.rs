@@ -296,8 +296,10 @@ impl Replay {
         let Some(mark) = self.records.marks.get(key).filter(|_| self.scope(key).is_replaying) else {
             return Ok(());
         };
-        let advice = "put what differs between runs into a step";
-        Err(Error::diverged(format!("the replay did not reach {mark}, as an earlier attempt did: {advice}")))
+        let advice = "move code whose result can change between runs into a step";
+        Err(Error::diverged(format!(
+            "the replay did not reach {mark}, which an earlier attempt reached: {advice}"
+        )))
     }
 
     fn namesakes(&mut self, parent: &str, Identity { name, former_name, .. }: &Identity) -> &mut Namesakes {

@@ -162,7 +162,7 @@ async fn check(attempt: &Attempt, key: &str, known_until: u64) -> Result {
     if stale.iter().any(|(_, wait)| matches!(wait, Some(Wait::Question(_) | Wait::Children(_))))
         && let Err(error) = attempt.refresh().await
     {
-        (attempt.log)(&format!("task {}: its records cannot be read: {error}", attempt.id()));
+        (attempt.log)(&format!("task {}: cannot read the step records: {error}", attempt.id()));
         attempt.stop(StopReason::Lost);
     }
     attempt.change(|state| {

@@ -60,7 +60,7 @@ pub struct Identity {
     /// What `name` was in an earlier version of the handler.
     pub former_name: Option<String>,
     pub kind: Kind,
-    /// Its name for people.
+    /// The display name of the agent.
     pub label: String,
     pub digest: Option<String>,
     pub recognition: Recognition,

@@ -36,7 +36,8 @@ impl OwnAgent {
         let seed = self.seed.clone().or_else(|| settings::setting(KEY_NAME));
         let Some(seed) = seed.and_then(|seed| decode_key(settings::bare(&seed))) else {
             return Err(unusable(format!(
-                "Negotiating needs a signing key. Set {KEY_NAME} to 32 random bytes as base64 or hex, such as the one from `muster init`."
+                "Negotiating needs a signing key. Set {KEY_NAME} to 32 random bytes as base64 or hex, or \
+                 run `muster init` to create a key."
             )));
         };
         let key = SigningKey::from_bytes(&seed);
@@ -49,7 +50,8 @@ impl OwnAgent {
             Some(known) if decode_key(known) == Some(public) => {}
             Some(known) => {
                 return Err(unusable(format!(
-                    "The agent has another public key ({known}). Set {KEY_NAME} to the signing key that belongs to it."
+                    "The signing key does not match this agent's public key ({known}). Set {KEY_NAME} \
+                     to the matching key."
                 )));
             }
         }

@@ -63,7 +63,10 @@ pub async fn continue_children_in(attempt: &Attempt, key: &str) -> Result {
         if let Err(error) = Box::pin(ensure_child(attempt, &request)).await {
             attempt.check_running()?;
             let step = call_number(attempt, &request).map(|number| format!(" of step {number}"));
-            let message = format!("the started child{} was not continued: {error}", step.unwrap_or_default());
+            let message = format!(
+                "this retry could not continue the background child task{}: {error}",
+                step.unwrap_or_default()
+            );
             return Err(attempt.fail_with(Error::fatal(message)));
         }
     }

@@ -31,7 +31,7 @@ const BACKOFF_MS_MAX: u64 = 600_000;
 /// The digest of arguments that cannot be compared, as a closure's are.
 pub(super) const UNKNOWN_ARGUMENTS: &str = "?";
 
-/// A step's name with its options, for [`Task::step_with`](super::Task::step_with).
+/// The name and options of a step, which you pass to [`Task::step_with`](super::Task::step_with).
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Step {
@@ -49,7 +49,7 @@ pub struct Step {
 }
 
 impl Step {
-    /// A step without options.
+    /// Creates a step with the default options.
     pub fn new(name: &str) -> Self {
         Self {
             name: name.to_owned(),
@@ -65,27 +65,30 @@ impl Step {
         }
     }
 
-    /// Tells it from other steps of this name, where their order can vary.
+    /// Distinguishes steps that have the same name. Set an id if those steps can start in a different order in each
+    /// run.
     pub fn id(self, id: impl Display) -> Self {
         Self { id: Some(id.to_string()), ..self }
     }
 
-    /// Its name in an earlier version of the handler, whose result still counts.
+    /// The previous name of a renamed step. A replay reuses a result that was recorded under that name.
     pub fn formerly(self, name: &str) -> Self {
         Self { formerly: Some(name.to_owned()), ..self }
     }
 
-    /// How often it is tried again before the handler gets its error. If that returns it, the task is a dead letter.
+    /// Sets the number of times to retry the step before its error is passed to the handler. If the handler returns
+    /// that error, the task fails and is listed as a dead letter.
     pub fn retries(self, retries: u32) -> Self {
         Self { retries: Some(retries), ..self }
     }
 
-    /// The pause before its first retry, which doubles each time up to ten minutes. Default: a second.
+    /// The delay before the first retry. The delay doubles with each retry, up to ten minutes. The default is one
+    /// second.
     pub fn backoff(self, backoff: Duration) -> Self {
         Self { backoff, ..self }
     }
 
-    /// For each try. One that takes longer is dropped, and fails with the code `TimedOut`.
+    /// Sets the time limit for each try. A try that takes longer is dropped and fails with the code `TimedOut`.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self }
     }
@@ -293,7 +296,7 @@ pub(super) fn from_json<T: DeserializeOwned>(name: &str, value: Value) -> Result
 pub(super) async fn idempotency_key(attempt: &Attempt) -> Result<String> {
     let scope = attempt.scope()?;
     if scope == ROOT {
-        return Err(Error::fatal("task.idempotency_key() is for the function of a step"));
+        return Err(Error::fatal("task.idempotency_key() can only be called inside a step"));
     }
     let key = attempt.change(|state| {
         let key = state.replay.scope_mut(&scope).idempotency_key.get_or_insert_with(random_key).clone();

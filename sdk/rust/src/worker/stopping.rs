@@ -89,9 +89,10 @@ fn block_until_cancelled(token: &CancellationToken, timeout: Duration) {
 }
 
 impl Task {
-    /// Why the handler is being stopped. It is set before the handler's future is dropped, so a `Drop` guard can read it.
+    /// Returns the reason why the handler is being stopped. The reason is set before the handler's future is
+    /// dropped, so a `Drop` guard can read it.
     ///
-    /// It is `None` while the handler runs, and stays `None` if the handler returns or fails.
+    /// The reason is `None` while the handler runs, and stays `None` if the handler returns or fails.
     #[must_use]
     pub fn stop_reason(&self) -> Option<StopReason> {
         self.0.stop_reason()
@@ -108,8 +109,9 @@ impl Task {
 
     /// Runs blocking code on another thread, as part of the current step.
     ///
-    /// The function should return once [`Self::is_cancelled`] is true, which also happens if its step times out or loses
-    /// a race. A stopped task keeps its slot, and the worker keeps running, for up to five seconds until it has returned.
+    /// The function should return when [`Self::is_cancelled`] becomes true. This also happens if the step times out
+    /// or loses a race. When the task is stopped, the worker waits up to five seconds for the function to return.
+    /// The task occupies its slot during that time.
     ///
     /// ```no_run
     /// # async fn handler(task: muster_agents::worker::Task) -> muster_agents::Result {

@@ -321,8 +321,12 @@ fn timers_ms(State { replay, .. }: &State) -> Vec<u64> {
 /// Names the step whose record the server has refused.
 fn refusal_of(error: Error, step: Option<Value>) -> Error {
     let (Some(code), Some(Value::String(step))) = (error.code(), step) else { return error };
-    let hint =
-        if code == "payload_too_large" { " A result may have limits.step_result_bytes_max." } else { "" };
+    let hint = if code == "payload_too_large" {
+        " The setting limits.step_result_bytes_max limits the size of a step result. Store large data \
+             as a file."
+    } else {
+        ""
+    };
     Error::coded(code, format!("step '{step}' cannot be stored: {error}{hint}"))
         .with_details(json!({ "refused_step": step }))
 }

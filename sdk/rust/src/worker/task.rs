@@ -25,11 +25,13 @@ use crate::client::{History, HistoryFiles, Submission, Target, text};
 use crate::error::{Error, Result};
 use crate::task_type::decode;
 
-/// What a handler gets: the task's input, and the means to answer, ask and wait.
+/// The value that a handler receives. It contains the task's input, and has methods to write output, ask questions
+/// and wait.
 ///
-/// After a wait or a lost worker the handler runs again from its top, so code outside [`Task::step`] may run twice.
+/// After a long wait or a worker crash, Muster runs the handler again from the beginning. This is called a replay.
+/// Code outside [`Task::step`] can therefore run more than once.
 ///
-/// The handler's future is dropped when its task is cancelled or parked. [`Task::stop_reason`] says why.
+/// The handler's future is dropped when the task is cancelled or parked. [`Task::stop_reason`] returns the reason.
 #[derive(Clone)]
 pub struct Task(pub(super) Arc<Attempt>);
 
@@ -40,105 +42,111 @@ impl Task {
         self.0.id()
     }
 
-    /// What the caller has sent.
+    /// The input that the client submitted.
     #[must_use]
     pub fn input(&self) -> &Value {
         self.0.extended_input.get().unwrap_or(&self.0.task["input"])
     }
 
-    /// The input's `text`, or the input if that is a string.
+    /// The `text` field of the input. If the input is a string, this is the input itself.
     #[must_use]
     pub fn text(&self) -> &str {
         text(self.input().get("text").unwrap_or(self.input()))
     }
 
-    /// The input's `options`.
+    /// The `options` that the client submitted.
     #[must_use]
     pub fn options(&self) -> &Value {
         &self.input()["options"]
     }
 
-    /// Counts the runs of the handler from 1, also those after a wait.
+    /// The number of the current attempt, starting at 1. The number also increases when the task resumes after
+    /// being parked.
     #[must_use]
     pub fn attempt(&self) -> u64 {
         self.0.number
     }
 
-    /// Whether the last attempt or turn ran on a worker with another [name](super::Worker::name), so local files may be missing.
+    /// Returns whether the previous attempt or turn ran on a worker with a different [name](super::Worker::name).
+    /// In that case, local files may be missing.
     #[must_use]
     pub fn moved(&self) -> bool {
         self.0.has_moved
     }
 
-    /// The end user that it is for.
+    /// The id of the end user that the task belongs to.
     #[must_use]
     pub fn user(&self) -> Option<&str> {
         self.0.task["external_client"].as_str()
     }
 
-    /// What the end user's token says. Unlike the input, the user cannot forge it.
+    /// The claims in the end user's token. The end user cannot forge these values, so you can use them for
+    /// authorization.
     #[must_use]
     pub fn claims(&self) -> &Value {
         &self.0.task["claims"]
     }
 
-    /// What the client has attached to the task.
+    /// The custom metadata that the client attached to the task.
     #[must_use]
     pub fn metadata(&self) -> &Value {
         &self.0.task["metadata"]
     }
 
-    /// The value of a tag that its client, its parent or its end user's token has given it.
+    /// Returns the value of a tag. Tags come from the client, the parent task or the end user's token.
     #[must_use]
     pub fn tag(&self, name: &str) -> Option<&str> {
         self.0.task["tags"][name].as_str()
     }
 
-    /// The name of the conversation that this task is a turn of.
+    /// The name of the conversation, if this task is a conversation turn.
     #[must_use]
     pub fn conversation(&self) -> Option<&str> {
         self.0.conversation.as_deref()
     }
 
-    /// Whether this run of the handler is over. For blocking work, which nothing can interrupt.
-    /// Inside [`Self::run_blocking`], it is also true once the step has timed out or lost a race.
+    /// Returns whether this run of the handler has been stopped.
+    ///
+    /// Check it regularly in blocking code, which cannot be interrupted. Inside [`Self::run_blocking`], it is also
+    /// true after the step times out or loses a race.
     #[must_use]
     pub fn is_cancelled(&self) -> bool {
         self.0.check_running().is_err()
     }
 
-    /// Adds text to the answer. It waits only if much is unsent.
+    /// Appends text to the task's output stream. The call waits only if the send buffer is full.
     pub async fn write(&self, text: impl Into<String>) -> Result {
         let text = text.into();
         if text.is_empty() { Ok(()) } else { self.0.write(json!({ "type": "text", "text": text })).await }
     }
 
-    /// Adds a part such as `{"type": "reasoning", "text": …}`.
+    /// Appends a structured part to the task's output stream, such as `{"type": "reasoning", "text": "..."}`.
     pub async fn part(&self, part: Value) -> Result {
         if matches!(text(&part["type"]), "" | "step") {
             return Err(Error::fatal(
-                "a part is an object with a type other than 'step', which task.step() writes",
+                "a part must be an object with a `type`. The type 'step' is reserved for task.step()",
             ));
         }
         self.0.write(checked_depth("a part", part)?).await
     }
 
-    /// The earlier turns and this turn's message.
+    /// Returns the conversation history, including the message of the current turn.
     pub async fn history(&self) -> Result<History> {
         self.history_after(None).await
     }
 
-    /// Like [`Self::history`], but only with the turns after the one with this id.
+    /// Like [`Self::history`], but includes only the turns after the given turn id.
     pub async fn history_after(&self, turn: Option<&str>) -> Result<History> {
         self.history_with(HistoryFiles::Content, turn, None).await
     }
 
-    /// Like [`Self::history`], but only with so many earlier turns, and the conversation's system messages.
+    /// Like [`Self::history`], but limits the number of earlier turns. System messages are always included.
     pub async fn history_last(&self, turns: u32) -> Result<History> {
         self.history_with(HistoryFiles::Content, None, Some(turns)).await
     }
 
-    /// A history with a choice of what it has of stored files, and with the bounds of the two methods above.
+    /// Like [`Self::history`], but lets you choose how stored files are included. `after` and `last` work as in
+    /// [`Self::history_after`] and [`Self::history_last`].
     pub async fn history_with(
         &self,
         files: HistoryFiles,
@@ -156,28 +164,31 @@ impl Task {
         Ok(History::of(&turns))
     }
 
-    /// What the nearest completed turn before this one has kept.
+    /// Returns the most recent state that a completed earlier turn saved with [`Self::keep`].
     pub async fn state<T: DeserializeOwned>(&self) -> Result<Option<T>> {
         self.state_named("").await
     }
 
-    /// Like [`Self::state`], for one of several.
+    /// Like [`Self::state`], but reads the state with the given name.
     pub async fn state_named<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
         decode("invalid_state", "the kept state", &turn_states::read(&self.0, name).await?)
     }
 
-    /// Gives a state to later turns. It is stored when this turn completes, and only then.
+    /// Saves a JSON value that later turns can read with `state`. The value is stored only if this turn completes.
     pub fn keep(&self, state: impl Serialize) -> Result {
         self.keep_named("", state)
     }
 
-    /// Like [`Self::keep`], for one of several.
+    /// Like [`Self::keep`], but saves the state under the given name.
     pub fn keep_named(&self, name: &str, state: impl Serialize) -> Result {
         let not_json = |error| Error::fatal(format!("a state must be JSON: {error}"));
         turn_states::keep(&self.0, name, serde_json::to_value(state).map_err(not_json)?)
     }
 
-    /// Runs a function once; a replay gets its result. A task that the function spawns is not part of the step.
+    /// Runs a function as a durable step, and records its result.
+    ///
+    /// A replay returns the recorded result instead of calling the function again. Tokio tasks that the function
+    /// spawns are not part of the step.
     pub async fn step<T, F>(&self, name: &str, function: impl FnOnce() -> F) -> Result<T>
     where
         T: Serialize + DeserializeOwned,
@@ -196,49 +207,55 @@ impl Task {
         step.with_user_code().run(&self.0, || Some(function())).await
     }
 
-    /// Within a step: a key for its payment, which is the same in all attempts and retries.
+    /// Returns an idempotency key for the current step, which you can pass to a payment API, for example.
+    ///
+    /// The key is the same in every attempt and retry. Call this method inside a step.
     pub async fn idempotency_key(&self) -> Result<String> {
         steps::idempotency_key(&self.0).await
     }
 
-    /// Counts what was used, such as `json!({"tokens": 1840, "cost": "0.012"})`. Call it in the step that has paid for it.
+    /// Records usage, such as `json!({"tokens": 1840, "cost": "0.012"})`. Call this method inside the step that
+    /// caused the usage.
     pub async fn report(&self, amounts: Value) -> Result {
         meters::report(&self.0, amounts).await
     }
 
-    /// Waits until the rules allow these amounts, and counts them. Call it first in a step: a long wait parks the task.
+    /// Waits until the rules allow the given usage, and then records that usage.
+    ///
+    /// Call this method at the start of a step. A long wait parks the task, and the step then runs again from its
+    /// beginning.
     pub async fn acquire(&self, amounts: Value) -> Result {
         meters::acquire(&self.0, amounts).await
     }
 
-    /// Asks for consent.
+    /// Asks a person for approval. The answer is true if the person approves.
     pub fn approve(&self, prompt: &str) -> Question<bool> {
         Question::new(self.0.clone(), "approval", prompt)
     }
 
-    /// Asks for any JSON.
+    /// Asks a person a question. The answer can be any JSON value that deserializes into `T`.
     pub fn ask<T: DeserializeOwned>(&self, prompt: &str) -> Question<T> {
         Question::new(self.0.clone(), "input", prompt)
     }
 
-    /// Runs a child task for a capability, or for an agent's id or DID.
+    /// Runs a child task. The target is a capability name, an agent id or a DID.
     pub fn call(&self, target: &str, input: impl Serialize) -> Call {
         self.call_to(target, input)
     }
 
-    /// Like [`Self::call`], also for a discovered agent or a deal.
+    /// Like [`Self::call`], but also accepts a discovered agent or a deal.
     pub fn call_to(&self, target: impl Into<Target>, input: impl Serialize) -> Call {
         let target = target.into();
         let submission = Submission::new(self.0.api.clone(), input).to(&target);
         Call { attempt: self.0.clone(), target, id: None, submission, output: PhantomData }
     }
 
-    /// Runs a child for each input, and gives their results or errors as they end.
+    /// Runs one child task for each input, and returns each result or error as soon as that child ends.
     pub fn map(&self, target: &str, inputs: impl IntoIterator<Item: Serialize>) -> Map {
         self.map_to(target, inputs)
     }
 
-    /// Like [`Self::map`], also for a discovered agent.
+    /// Like [`Self::map`], but also accepts a discovered agent.
     pub fn map_to(&self, target: impl Into<Target>, inputs: impl IntoIterator<Item: Serialize>) -> Map {
         Map::new(
             self.0.clone(),
@@ -247,27 +264,28 @@ impl Task {
         )
     }
 
-    /// Waits for the first of several branches.
+    /// Runs several branches concurrently, and waits for the first branch to finish.
     pub fn race<'a, T: Serialize + DeserializeOwned + Send>(&self) -> Race<'a, T> {
         Race::new(self.0.clone())
     }
 
-    /// Waits. A long sleep holds no worker.
+    /// Pauses the task for the given duration. During a long sleep, the task is parked and does not occupy a
+    /// worker.
     pub async fn sleep(&self, duration: Duration) -> Result {
         waits::sleep(&self.0, duration).await
     }
 
-    /// The next event of this name, whenever it came.
+    /// Waits for the next event with this name. Events that arrived before this call are also delivered.
     pub fn receive(&self, name: &str) -> Receive {
         Receive { attempt: self.0.clone(), name: name.to_owned(), timeout: None }
     }
 
-    /// A secret URL. Each POST to it becomes an event of this name.
+    /// Returns a secret callback URL. Each POST request to the URL sends this task an event with the given name.
     pub async fn url(&self, name: &str) -> Result<String> {
         Box::pin(events::url(&self.0, name)).await
     }
 
-    /// Steering messages as they come.
+    /// Returns a stream of steering messages, which users send while the task is running.
     #[must_use]
     pub fn messages(&self) -> Messages {
         Messages::new(self.0.clone())

@@ -25,7 +25,9 @@ pub async fn read(attempt: &Attempt, name: &str) -> Result<Value> {
 
 pub fn keep(attempt: &Attempt, name: &str, state: Value) -> Result {
     if attempt.scope()? != ROOT {
-        return Err(Error::fatal("call keep() outside steps and races, since a replay skips those"));
+        return Err(Error::fatal(
+            "call keep() outside steps and races, because a replay does not run the code inside them",
+        ));
     }
     let state = checked_depth("a state", state)?;
     attempt.state.lock().kept.insert(name.to_owned(), state);

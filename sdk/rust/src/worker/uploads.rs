@@ -17,44 +17,47 @@ pub(super) fn transfers_of(attempt: &Attempt) -> Transfers<'_> {
 }
 
 impl Task {
-    /// The files of the turn's message, or those anywhere in a plain task's input.
+    /// The files that are attached to this turn's message. For a task outside a conversation, the list contains all
+    /// files in the input.
     #[must_use]
     pub fn files(&self) -> Vec<File> {
         let is_turn = self.input()["text"].is_string() && self.input()["message"]["parts"].is_array();
         files_in(if is_turn { &self.input()["message"] } else { self.input() })
     }
 
-    /// The content of a stored file, or of one in a `data:` URL. A link is refused.
+    /// Returns the content of a stored file or a `data:` URL. External URLs are rejected.
     pub async fn read(&self, file: &File) -> Result<Vec<u8>> {
         self.read_stream(file).await?.whole().await
     }
 
-    /// Like [`Self::read`], but in pieces.
+    /// Like [`Self::read`], but streams the content in chunks.
     pub async fn read_stream(&self, file: &File) -> Result<FileStream> {
         transfers_of(&self.0).read_stream(file).await
     }
 
-    /// Writes a file to a path, which gets all of it or nothing.
+    /// Downloads a file to `path`. The write is atomic, so a failed download does not leave a partial file.
     pub async fn download(&self, file: &File, path: impl AsRef<Path>) -> Result {
         transfers_of(&self.0).download(file, path.as_ref()).await
     }
 
-    /// Stores a file, and adds it to the answer. It is a step, so a replay gets the first file.
+    /// Uploads a file and attaches it to the answer. The upload is recorded as a step, so a replay returns the file
+    /// that was already uploaded.
     pub async fn file(&self, upload: Upload) -> Result<File> {
         Box::pin(self.store(upload, true)).await
     }
 
-    /// Like [`Self::file`], but it adds nothing to the answer.
+    /// Like [`Self::file`], but does not attach the file to the answer.
     pub async fn upload(&self, upload: Upload) -> Result<File> {
         Box::pin(self.store(upload, false)).await
     }
 
-    /// A signed address, which needs no key for an hour.
+    /// Returns a signed URL for downloading the file without a key. The URL is valid for one hour. If the file is
+    /// not stored in Muster, its URL is returned unchanged.
     pub async fn file_url(&self, file: &File) -> Result<String> {
         self.file_url_for(file, URL_LIFETIME).await
     }
 
-    /// Like [`Self::file_url`], with another lifetime.
+    /// Like [`Self::file_url`], but with a custom lifetime.
     pub async fn file_url_for(&self, file: &File, expires_in: Duration) -> Result<String> {
         transfers_of(&self.0).url(file, expires_in).await
     }

@@ -17,7 +17,8 @@ use crate::error::{Error, Result};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// A team's vote. Awaiting it gives the option with the most ballots, or `None` after a tie or without ballots.
+/// A builder for a team vote. Await it to get the option with the most votes. The result is `None` if there is a
+/// tie or nobody votes.
 #[must_use = "no vote is opened until this is awaited"]
 pub struct Vote {
     task: Task,
@@ -28,7 +29,8 @@ pub struct Vote {
 }
 
 impl Task {
-    /// Asks the team with this name or id. The task is parked until all members have voted, or the time is over.
+    /// Asks the team with this name or id to vote. The task is parked until all members have voted or the timeout
+    /// expires.
     pub fn vote(&self, team: &str, question: &str, options: &[&str]) -> Vote {
         let (team, question) = (team.to_owned(), question.to_owned());
         Vote { task: self.clone(), team, question, options: json!(options), timeout: DAY }
@@ -100,7 +102,12 @@ async fn team_id(api: &Api, name: &str) -> Result<String> {
     teams.retain(|team| team["name"] == name);
     match &teams[..] {
         [team] => Ok(text(&team["id"]).to_owned()),
-        [] => Err(Error::coded("not_found", format!("this agent is not in a team named '{name}'"))),
+        [] => Err(Error::coded(
+            "not_found",
+            format!(
+                "this agent is not in a team named '{name}': check the name, or add the agent to the team"
+            ),
+        )),
         _ => Err(Error::fatal(format!("this agent is in several teams named '{name}': pass the team's id"))),
     }
 }
@@ -112,7 +119,11 @@ pub(super) async fn cast(task: Task, handler: Handler) -> Result<Value> {
         return Ok(option);
     }
     if !items(task.options()).contains(&option) {
-        return Err(Error::fatal(format!("{option} is not one of the vote's options, {}", task.options())));
+        return Err(Error::fatal(format!(
+            "the vote handler returned {option}, which is not one of the options {}. Return an option, \
+             or None to abstain",
+            task.options()
+        )));
     }
     let [team, vote] = ["team_id", "vote_id"].map(|field| text(&task.input()[field]));
     let path = format!("/api/v1/teams/{team}/votes/{vote}/ballot");

@@ -100,7 +100,8 @@ pub(super) async fn sleep(attempt: &Arc<Attempt>, duration: Duration) -> Result 
         // In a race a sleep is a timeout, which need not end.
         if !make_time(attempt, ms).await? && !is_in_race(&operation) {
             return Err(Error::fatal(format!(
-                "a sleep of {ms} ms would end after the deadline that the task's caller has set"
+                "a sleep of {ms} ms would end after the deadline of the task: shorten the sleep, or \
+                 submit the task with a larger deadline_ms"
             )));
         }
         operation.commit_wait(None, |record| record.state.until = until).await?;
@@ -117,7 +118,7 @@ fn is_in_race(Operation { attempt, key, .. }: &Operation) -> bool {
     replay.scope(key).path.iter().any(|outer| replay.scope(outer).identity.kind == Kind::Race)
 }
 
-/// A task's steering messages. A replay gets the taken ones again.
+/// The steering messages of a task. A replay receives the previously read messages again.
 pub struct Messages {
     attempt: Arc<Attempt>,
     scope: String,
@@ -147,7 +148,7 @@ impl Messages {
         }
     }
 
-    /// The next message, if it has come.
+    /// Returns the next message, or `None` if no message has arrived.
     pub async fn try_next(&mut self) -> Result<Option<String>> {
         let reader = Reader::new(self, false);
         let is_replaying = self.attempt.state.lock().replay.scope(&self.scope).is_replaying;

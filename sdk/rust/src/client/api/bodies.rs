@@ -50,7 +50,7 @@ impl Api {
     }
 }
 
-/// A file's content in pieces. After an interruption it asks for the rest, so it ends only with the last byte.
+/// Streams the content of a file in chunks. An interrupted download resumes automatically.
 pub struct FileStream(Pieces);
 
 enum Pieces {
@@ -74,7 +74,7 @@ impl FileStream {
         })))
     }
 
-    /// The next piece, or nothing at the end.
+    /// Returns the next chunk, or `None` at the end of the file.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
         match &mut self.0 {
             Pieces::Inline(content) => Ok(content.take()),
@@ -120,13 +120,13 @@ impl Download {
             None => self.connect().await?,
         };
         let frame = timeout(RESPONSE_TIMEOUT, body.frame()).await.ok().flatten().and_then(Result::ok);
-        let frame = frame.ok_or_else(|| self.api.unreachable("the download broke off"))?;
+        let frame = frame.ok_or_else(|| self.api.unreachable("the download was interrupted"))?;
         let piece = frame.into_data().unwrap_or_default();
         let end = start + piece.len() as u64;
         if end > self.size {
             return Err(Error::coded(
                 "invalid_response",
-                format!("{} sent more than the file has", self.api.url),
+                format!("the download from {} returned more bytes than the size of the file", self.api.url),
             ));
         }
         let known = (self.given.min(end) - start) as usize;
@@ -149,7 +149,7 @@ impl Download {
             StatusCode::PARTIAL_CONTENT => Ok((response.into_body(), self.given)),
             _ => {
                 api.read(response).await?;
-                Err(api.unreachable("no file"))
+                Err(api.unreachable("the response is not a file"))
             }
         }
     }
