@@ -10,6 +10,7 @@ import { promisify } from "node:util";
 import { codeBlocks, inRepository } from "../harness/manual.mjs";
 import { binary, freePort, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
+import { assertManual } from "./lib/packaged-manual.mjs";
 import { answer, Project } from "./lib/project.mjs";
 
 const MANUAL = "docs/libraries.md";
@@ -24,6 +25,7 @@ const LIBRARIES = {
     install: "pip install -q packages/muster_agents-*.whl; ls venv/lib/*/site-packages/muster_agents/py.typed",
     installFromGit:
       'pip uninstall -qy muster-agents; pip install -q "git+file://$PWD/repository#subdirectory=sdk/python"',
+    manual: "venv/lib/*/site-packages/muster_agents/docs",
     file: (name) => `${name}.py`,
     command: (name) => `python ${name}.py`,
     testKit: "pip install -q pytest; pytest -q test_refund.py",
@@ -34,6 +36,9 @@ const LIBRARIES = {
     // Neither a worker nor a client needs these two.
     install:
       "npm install --prefix . --prefer-offline --no-audit ./packages/*.tgz; rm -r node_modules/{esbuild,@sqlite.org}",
+    installFromGit: `npm uninstall --prefix . --prefer-offline --no-audit muster-agents
+      npm install --prefer-offline --no-audit "git+file://$PWD/repository"; npx --no muster-agents -- --version`,
+    manual: "node_modules/muster-agents/docs",
     file: (name) => `${name}.mjs`,
     command: (name) => `node ${name}.mjs`,
     // Without the server from pip.
@@ -107,7 +112,8 @@ test("the packages install outside the checkout, and the manual's programs run o
     'from muster_agents import Worker\nw = Worker()\nw.task("research")(lambda task: " Late.")\nw.run()',
   );
 
-  for (const [language, { first, install, installFromGit, file, command, own, testKit }] of Object.entries(LIBRARIES)) {
+  for (const [language, library] of Object.entries(LIBRARIES)) {
+    const { first, install, installFromGit, manual, file, command, own, testKit } = library;
     const worker = await block(...first, language);
     const programs = {
       worker,
@@ -119,6 +125,7 @@ test("the packages install outside the checkout, and the manual's programs run o
     async function quickStart(installation) {
       assert.ok(worker.trim().split("\n").length <= 10);
       await shell(installation);
+      if (manual) await assertManual((await shell(`realpath ${manual}`)).stdout.trim());
       const running = await start(command("worker")).says(/Serving shout/);
       assert.equal((await start(run).succeeds()).out, "HELLO FROM MUSTER ");
       assert.equal(await running.kill("SIGINT"), 0);
