@@ -1,9 +1,8 @@
 // The manual's rules, usage and bulk actions, as they are printed.
 
 import assert from "node:assert/strict";
-import { readFile } from "node:fs/promises";
 import { describe, test } from "node:test";
-import { inRepository, parseBlocks } from "../harness/manual.mjs";
+import { codeBlocks } from "../harness/manual.mjs";
 import { until } from "../harness/server.mjs";
 import { failureOf, onNode } from "../libraries/lib/project.mjs";
 
@@ -20,7 +19,7 @@ describe("the guide to rules", () => {
 
   test("sets its rules, counts usage, and retries what has failed", async (t) => {
     const project = await open(t);
-    const blocks = parseBlocks(await readFile(inRepository("docs/rules.md"), "utf8")).map(({ code }) => code);
+    const blocks = (await codeBlocks("docs/rules.md")).map(({ code }) => code);
     const [handler] = blocks.splice(
       blocks.findIndex((code) => code.includes("@worker")),
       1,

@@ -17,25 +17,21 @@ const VECTORS = [
 ];
 
 export default {
-  "docs/conversations.md": [
-    ["State across turns", "python", "tests/manual/states.test.mjs"],
-    ["Without a library", "sh", REST],
-  ],
-  "docs/files.md": [["Read and write a file", "python python", "tests/manual/files.test.mjs"]],
+  "docs/conversations.md": [["State across turns", "python", "tests/manual/states.test.mjs"]],
+  "docs/reference/conversations.md": [["Without a library", "sh", REST]],
   "docs/fleet.md": [
-    ["", "sh", "tests/examples/fleet.test.mjs"],
-    ["Sell and buy work", "python python", FLEET],
     ["How a price is agreed", "python", FLEET],
-    ["Pay for what was used", "python python python", FLEET],
-    ["Send messages", "python js", FLEET],
-    ["Vote in a team", "python python python js", FLEET],
+    ["Pay for what was used", "python python", FLEET],
+    ["Broadcast to a channel", "python", FLEET],
+    ["Vote in a team", "python python python ts", FLEET],
+    ["Next steps", "sh", "tests/examples/fleet.test.mjs"],
   ],
   "docs/react.md": ["The client", "A chat", "The user's conversations", "A task and its children"].map((heading) => [
     heading,
     "jsx",
     DOORS,
   ]),
-  "docs/end-users.md": [["Without a library", "sh", REST]],
+  "docs/reference/end-users.md": [["Without a library", "sh", REST]],
   "docs/waiting.md": [["Try it", "sh", REST]],
   "docs/messages.md": [
     ["Sending and receiving", "sh", REST],
@@ -44,11 +40,11 @@ export default {
   "docs/money.md": [["Ledger", "sh", REST]],
   "docs/rules.md": [
     "Tag your tasks",
-    "At most 3 for each customer",
+    "Limit concurrency",
     "Limit open tasks",
-    "Let customers take turns",
+    "Fair queueing",
     "Count what tasks use",
-    "Stay under the provider's rate",
+    "Limit the request rate",
     "Cap the cost",
     "Pause during an incident",
     "Find and retry many tasks",
@@ -56,7 +52,7 @@ export default {
   "docs/schedules.md": [
     "Run something every day",
     "Debounce",
-    "Speak first",
+    "Proactive messages",
     "Wait for an event",
     "Let a service call back",
   ].map((heading) => [heading, "python", "tests/manual/schedules.test.mjs"]),
