@@ -5,7 +5,7 @@
 // with an error only if the output on the page contains "error" or "fail".
 
 import assert from "node:assert/strict";
-import { readFile } from "node:fs/promises";
+import { readFileSync } from "node:fs";
 import path from "node:path";
 import { test } from "node:test";
 import { GuideReader, isShownAs, parseSession } from "../harness/guides.mjs";
@@ -17,13 +17,14 @@ function unusedFiles(blocks) {
     blocks.some((other, otherIndex) =>
       other.file
         ? other.file !== file && other.code.includes(path.parse(file).name)
-        : otherIndex > index && other.code.includes(file),
+        : otherIndex > index && other.code.includes(path.basename(file)),
     );
   return blocks.map(({ file }) => file).filter((file, index) => file && !isUsed(file, index));
 }
 
 for (const page of await manualPages()) {
-  const blocks = parseBlocks(await readFile(inRepository(page), "utf8")).filter(isGuideBlock);
+  // With an `await` in this loop, `--test-force-exit` could end the run before the later pages are registered.
+  const blocks = parseBlocks(readFileSync(inRepository(page), "utf8")).filter(isGuideBlock);
   if (blocks.length === 0) continue;
   test(`${page}: the programs print what the page shows`, async (t) => {
     assert.deepEqual(unusedFiles(blocks), [], "no command runs these files");
