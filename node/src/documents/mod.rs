@@ -6,8 +6,6 @@
 
 pub mod settings;
 
-use std::fmt::Write;
-
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::realtime::catalog;
 use muster_protocol::realtime::problem::Problem;
@@ -36,11 +34,13 @@ pub fn asyncapi() -> String {
         "info": {
             "title": "Muster",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "Phoenix channels: each topic below is joined on a socket, with the Phoenix V1 or V2 \
-                serializer, by WebSocket or by long-poll. A message `receive.…` is what a client pushes, `send.…` what the \
-                server pushes: an event of one name may go both ways. Pushes are answered by phx_reply with `x-reply`; a \
-                refusal holds `reason`, one of `x-error-reasons`. The channel `realtime` is another protocol: frames of \
-                JSON at `/v1`, whose refusals are `x-realtime-errors`.",
+            "description": "Muster's sockets use Phoenix channels. Join each topic over WebSocket or long polling, \
+                with the Phoenix V1 or V2 serializer. Clients push the messages named `receive.…`, and the \
+                server pushes the messages named `send.…`. Some event names are used in both directions. \
+                The server responds to each push with a `phx_reply`, whose payload is described in \
+                `x-reply`. An error reply contains a `reason` from `x-error-reasons`. The channel \
+                `realtime` describes a separate protocol, which uses JSON frames at `/v1`. Its errors are \
+                listed in `x-realtime-errors`.",
         },
         "channels": channels,
         "operations": operations,
@@ -86,7 +86,8 @@ fn realtime_frames(channels: &mut Map<String, Value>, operations: &mut Map<Strin
     }
     let described = json!({
         "address": "/v1",
-        "description": "Channels, presence and direct messages of an app's peers, who connect with `?token=` or `?key=`.",
+        "description": "Channels, presence and direct messages for an app's clients, which are called peers. Peers \
+            connect with `?token=` or `?key=`.",
         "messages": messages,
     });
     channels.insert("realtime".into(), described);
@@ -153,42 +154,22 @@ pub fn errors_json() -> String {
     pretty(&errors_value())
 }
 
-/// The table of errors and close codes, for people.
+/// The manual's page of errors. The template lists the codes that have no table in the code, such as task errors.
 #[must_use]
 pub fn errors_markdown() -> String {
-    let mut out = String::from(
-        "# Errors\n\nWritten from the code's own table by `muster docs`; a test compares them.\n\n\
-         A refused channel event answers `{\"status\": \"error\", \"response\": {\"reason\": …}}`. A \
-         refused request answers the HTTP status with `errors: [{code, message, field, details}]`, where `details.reason` \
-         is the same reason. What is retryable can succeed later without a change. After a 5xx, on a channel too, the \
-         first try may have taken effect: see [retrying requests](connect.md#retrying-requests).\n\n\
-         | reason | REST code | HTTP | retryable | meaning |\n| --- | --- | --- | --- | --- |\n",
-    );
-    for code in ErrorCode::ALL {
+    let requests = ErrorCode::ALL.iter().map(|code| {
+        let (reason, rest_code, status) = (code.reason(), code.rest_code(), code.http_status());
         let retryable = if code.retryable() { "yes" } else { "no" };
-        // Writing into a String cannot fail.
-        let _infallible = writeln!(
-            out,
-            "| `{}` | `{}` | {} | {retryable} | {} |",
-            code.reason(),
-            code.rest_code(),
-            code.http_status(),
-            code.meaning()
-        );
-    }
-    out.push_str("\n## Close codes\n\n1000 is never sent first: Phoenix clients up to 1.8.15 do not come back after it.\n\n| code | meaning |\n| --- | --- |\n");
-    for code in CloseCode::ALL {
-        let _infallible = writeln!(out, "| {} | {} |", code.number(), code.meaning());
-    }
-    out.push_str(
-        "\n## At /v1\n\nAn `error` frame has `code` and `message`, and its connection goes on; a refused request answers the HTTP status \
-         with `{error, message}`.\n\n| code | HTTP | meaning |\n| --- | --- | --- |\n",
-    );
-    for problem in Problem::ALL {
-        let (code, status, meaning) = (problem.code(), problem.http_status(), problem.meaning());
-        let _infallible = writeln!(out, "| `{code}` | {status} | {meaning} |");
-    }
-    out
+        format!("| `{reason}` | `{rest_code}` | {status} | {retryable} | {} |", code.meaning())
+    });
+    let closes = CloseCode::ALL.iter().map(|code| format!("| {} | {} |", code.number(), code.meaning()));
+    let problems = Problem::ALL.iter().map(|problem| {
+        format!("| `{}` | {} | {} |", problem.code(), problem.http_status(), problem.meaning())
+    });
+    include_str!("errors.template")
+        .replace("%REQUEST_ERRORS%", &requests.collect::<Vec<_>>().join("\n"))
+        .replace("%CLOSE_CODES%", &closes.collect::<Vec<_>>().join("\n"))
+        .replace("%REALTIME_ERRORS%", &problems.collect::<Vec<_>>().join("\n"))
 }
 
 pub(crate) fn pretty(value: &Value) -> String {

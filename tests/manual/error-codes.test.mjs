@@ -1,0 +1,48 @@
+// The page of errors must list every code. Task errors and library errors have no central table, so this test finds them
+// in the sources by the ways in which they are constructed.
+
+import assert from "node:assert/strict";
+import { readdirSync, readFileSync } from "node:fs";
+import { test } from "node:test";
+
+const ROOT = new URL("../../", import.meta.url);
+const read = (path) => readFileSync(new URL(path, ROOT), "utf8");
+
+const CLASSES = "MusterError|InvalidRequest|Unauthorized|NotFound|Conflict|Unavailable|Restarted";
+/** A call of an error class whose second argument is a literal code. The message may contain nested parentheses. */
+const CONSTRUCTOR = new RegExp(
+  String.raw`\b(?:${CLASSES})\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*?,\s*"(\w+)"\s*[,)]`,
+  "g",
+);
+
+/** Each entry has a folder, a pattern that captures codes, and one code that proves that the pattern still works. */
+const SEARCHES = [
+  ["sdk/python/src", CONSTRUCTOR, "unreachable"],
+  ["sdk/typescript/src", CONSTRUCTOR, "unreachable"],
+  ["sdk/rust/src", /\b(?:coded|decode(?:::<T>)?)\(\s*"(\w+)",/g, "replay_diverged"],
+  ["protocol/src", /"type": "([a-z_]+)", "message":/g, "superseded"],
+  ["protocol/src/tasks/lifecycle", /const \w+: &str = "([a-z]+_[a-z_]+)";/g, "tries_exhausted"],
+  ["protocol/src/doors", /\b(?:lasting|error_event)\(\s*"(\w+)"/g, "malformed_response"],
+  ["protocol/src/doors", /(-32_\d{3})/g, "-32009"],
+  ["node/src/mcp", /(-32_\d{3})/g, "-32001"],
+  ["actors/src", /\bfailed\("(\w+)",/g, "interrupted"],
+];
+
+function codesIn(folder, pattern) {
+  return readdirSync(new URL(folder, ROOT), { recursive: true })
+    .filter((path) => /\.(py|rs|ts)$/.test(path) && !/\b(tests|fixture)\b/.test(path))
+    .map((path) => read(`${folder}/${path}`).split(/#\[cfg\(test\)\]\s*mod \w+ \{/)[0])
+    .flatMap((source) => [...source.matchAll(pattern)].map(([, code]) => code.replace("-32_", "-32")));
+}
+
+test("every error code in the sources has a row in the page of errors", () => {
+  const firstCells = read("docs/errors.md")
+    .match(/^\|[^|]+/gm)
+    .join();
+  const missing = SEARCHES.flatMap(([folder, pattern, example]) => {
+    const codes = codesIn(folder, pattern);
+    assert.ok(codes.includes(example), `${pattern} no longer finds ${example} in ${folder}`);
+    return codes.filter((code) => !firstCells.includes(`\`${code}\``));
+  });
+  assert.deepEqual(missing, [], `add ${missing} to node/src/documents/errors.template, and run \`muster docs\``);
+});
