@@ -92,7 +92,7 @@ impl Context {
         }
         if !fits(&bytes) {
             return Err(
-                Refusal::field(ErrorCode::LimitReached, "records", "are too large for one task").at(&limit)
+                Refusal::field(ErrorCode::LimitReached, "records", "the task's step records are too large in total. Store large results as files, or use child tasks").at(&limit)
             );
         }
         bytes.add(more);

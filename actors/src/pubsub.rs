@@ -260,7 +260,7 @@ impl PubSub {
     pub fn node_wants(&self, node: &NodeKey, interest: &Interest) {
         let mut table = self.interests.lock();
         if !table.interests.note(node, interest) {
-            tracing::error!(%node, "peer node exceeds the topic limit; it misses events on further topics");
+            tracing::error!(%node, "another node subscribed to too many topics, and will miss events on the topics over the limit");
         }
         if interest.token != 0 {
             // A node that has gone down needs no acknowledgement.
@@ -298,7 +298,7 @@ impl PubSub {
         let shard = self.shard(&topic);
         if shard.inbox.push(Command::Publish { topic, event, payload }).is_err() {
             self.metrics.publications_dropped.inc();
-            tracing::warn!("publication dropped: the shard is behind");
+            tracing::warn!("a broadcast was dropped because the delivery queue is full");
         }
     }
 
@@ -432,7 +432,7 @@ fn broadcast(topic: &str, events: Vec<(&str, Json)>, outlets: &mut Roster<Arc<Ou
 /// Returns whether the write was taken.
 fn close_if_full(outcome: Outcome, outlet: &Outlet) -> bool {
     if outcome == Outcome::Full {
-        outlet.sink().close(CloseCode::Overloaded, "too slow");
+        outlet.sink().close(CloseCode::Overloaded, "the client is reading presence updates too slowly");
     }
     outcome == Outcome::Taken
 }

@@ -144,10 +144,12 @@ impl Quotas {
         if let Some(limit) = self.reached(owner) {
             let message = match owner {
                 Some(_) => {
-                    "this user's data has reached its quota; delete some, such as ended tasks, or have the operator raise it"
+                    "this user's stored data has reached its quota. Delete data such as finished tasks, \
+                     or ask the operator to raise the quota"
                 }
                 None => {
-                    "the data of agents without an owner has reached its shared quota; delete ended tasks, or let a user own the agent"
+                    "agents without an owner share a storage quota, which is full. Delete finished \
+                     tasks, or assign the agent to a user"
                 }
             };
             return Err(Refusal::saying(ErrorCode::QuotaExceeded, message).at(&limit));

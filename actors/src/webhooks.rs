@@ -126,7 +126,7 @@ impl Webhooks {
                 let (least, most) = (SECRET_CHARS.start(), SECRET_CHARS.end());
                 return Err(misfit(
                     "secret",
-                    format!("must have from {least} to {most} characters, none of them U+0000"),
+                    format!("must have {least} to {most} characters, and must not contain U+0000"),
                 ));
             }
         };

@@ -15,7 +15,9 @@ impl Networks {
     /// Reads `10.0.0.0/8`, `::1/128`, or a bare address.
     pub fn parse(texts: &[String]) -> Result<Self, String> {
         let one = |text: &String| text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from));
-        let networks = texts.iter().map(|text| one(text).ok_or_else(|| format!("{text:?} is not a network")));
+        let networks = texts.iter().map(|text| {
+            one(text).ok_or_else(|| format!("{text:?} is not a network address such as 10.0.0.0/8"))
+        });
         networks.collect::<Result<_, _>>().map(Self)
     }
 

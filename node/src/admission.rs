@@ -183,7 +183,7 @@ impl Admission {
         let late = || {
             Refusal::saying(
                 ErrorCode::Overloaded,
-                "earlier requests of the same owner are still running; retry later",
+                "too many requests from this owner are still running. Retry later",
             )
         };
         let permit = permits.take_unless_stuck(tenant, weight, WAIT).await.ok_or_else(late)?;

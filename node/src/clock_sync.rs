@@ -28,7 +28,7 @@ pub fn correct(compared: StoreResult<Clocks>) {
     if after_ms != before_ms && after_ms != 0 {
         tracing::warn!(
             off_by_ms = -after_ms,
-            "this node's clock differs from those of the others, and is compensated: check its time service"
+            "this node's clock differs from the other nodes' clocks. Muster is compensating, but check the time service (NTP)"
         );
     }
     let off_by_ms = -clocks.off_by_ms().unwrap_or(0);
@@ -36,7 +36,7 @@ pub fn correct(compared: StoreResult<Clocks>) {
     if is_far_off && !FAR_OFF.load(Ordering::Relaxed) {
         tracing::error!(
             off_by_ms,
-            "this node's clock is too far from those of the others to compensate: set it"
+            "this node's clock is too far from the other nodes' clocks for Muster to compensate. Correct the clock"
         );
     }
     FAR_OFF.store(is_far_off, Ordering::Relaxed);

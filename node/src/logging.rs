@@ -65,7 +65,10 @@ pub fn start(config: &LogConfig) -> Result<(), ConfigError> {
     };
     started.map_err(|error| ConfigError(format!("log: {error}")))?;
     for word in unknown {
-        tracing::warn!(word, "log.level has a word that is no level: treating it as a module name");
+        tracing::warn!(
+            word,
+            "log.level contains a word that is not a log level; treating it as a module name"
+        );
     }
     std::panic::set_hook(Box::new(|panic| {
         let place = panic.location().map(ToString::to_string).unwrap_or_default();

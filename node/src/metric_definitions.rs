@@ -47,7 +47,7 @@ metrics! {
             "Long-poll sessions open now; each is a socket too";
         pub queue_workers: Family<CapabilityLabel, Gauge> = "queue_workers",
             "Workers connected to this node, by capability";
-        pub store_free: Family<Label, Gauge> = "store_free" in Bytes, "Room left on the embedded store's volume";
+        pub store_free: Family<Label, Gauge> = "store_free" in Bytes, "Free space on the embedded store's volume";
     }
     with |registry| {
         pub backlog: BacklogGauges = BacklogGauges::register(registry);

@@ -179,8 +179,9 @@ async fn open_store(config: &Config) -> Result<(Arc<dyn Store>, Arc<dyn FigureSt
     if !store.is_embedded() && has_embedded && opened.is_empty().await? {
         let folder = store.data_dir.display();
         tracing::warn!(
-            "store.url names an empty PostgreSQL, and the embedded store in {folder} is not used. To take its data along, \
-             stop this node and run: muster store copy --from {folder} --to store.url"
+            "store.url points to an empty PostgreSQL database, so the embedded store in {folder} is not \
+             used. To copy the existing data, stop this node and run: muster store copy --from {folder} \
+             --to store.url"
         );
     }
     let figures = opened.figures(limits)?;
@@ -203,17 +204,20 @@ fn check_plaintext(config: &Config, has_tls: bool) -> Result<(), RunError> {
     if has_tls || config.http.allow_plaintext || address.ip().is_loopback() {
         return Ok(());
     }
-    Err("http.listen is not loopback, and TLS is not configured: give http.tls_certificate and http.tls_key, or set \
-         http.allow_plaintext = true if something in front ends TLS"
+    Err("http.listen is not a loopback address, and TLS is not configured. Set http.tls_certificate and \
+        http.tls_key. If a proxy terminates TLS, set http.allow_plaintext = true instead"
         .into())
 }
 
 /// A cluster needs a shared store, which the embedded one is not.
 fn check_cluster(config: &Config) -> Result<(), RunError> {
     if config.cluster.is_clustered() && config.store.is_embedded() {
-        return Err("cluster.listen and cluster.transport = \"redis\" make this node one of several, which share a store: the \
-                    embedded one (store.data_dir) is a single node's; give store.url, or MUSTER_STORE_URL, of a PostgreSQL"
-            .into());
+        return Err(
+            "cluster.listen or cluster.transport = \"redis\" is set, but the nodes of a cluster cannot \
+            share the embedded store (store.data_dir). Set store.url or MUSTER_STORE_URL to a PostgreSQL \
+            database"
+                .into(),
+        );
     }
     Ok(())
 }
@@ -244,12 +248,13 @@ async fn operator(
 ) -> Result<(OperatorToken, Option<Secret>), RunError> {
     // A variable that holds nothing but blanks is as good as none.
     if let Some(given) = given.filter(|given| !given.trim().is_empty()) {
-        let secret = Secret::presented(&given).ok_or("the operator's token is empty or too long")?;
+        let secret = Secret::presented(&given).ok_or("the operator token is empty or too long")?;
         let is_guessable = secret.is_guessable();
         if is_guessable {
             tracing::warn!(
-                "the operator's token has less than 20 characters: it could be guessed, so it is refused for a while at addresses \
-                 from which many wrong credentials come; choose a longer one"
+                "the operator token has fewer than 20 characters and could be guessed. It will be \
+                 temporarily rejected from any address that sends many wrong credentials. Choose a \
+                 longer token"
             );
         }
         return Ok((OperatorToken { hash: secret.hash(), is_guessable }, None));
@@ -267,7 +272,7 @@ async fn serve_metrics(app: Arc<App>, socket: TcpListener, stop: CancellationTok
     });
     let router = axum::Router::new().route("/metrics", metrics.clone()).route("/metrics/", metrics);
     if let Err(error) = axum::serve(socket, router).with_graceful_shutdown(stop.cancelled_owned()).await {
-        tracing::error!(%error, "metrics are not served any more");
+        tracing::error!(%error, "the metrics endpoint has stopped");
     }
 }
 
@@ -334,7 +339,10 @@ impl Node {
             }
         };
         if tokio::time::timeout(STREAMS_MOVE_WITHIN, moved).await.is_err() {
-            tracing::warn!(streams = app.core.streams.held(), "streams that nobody has taken over yet");
+            tracing::warn!(
+                streams = app.core.streams.held(),
+                "some streams have not yet been taken over by another node"
+            );
         }
         if tokio::time::timeout(LAST_SEEN_TIMEOUT, jobs::record_offline_agents(&app.core, 0)).await.is_err() {
             tracing::warn!("could not store the last-seen time of every agent");
@@ -343,7 +351,7 @@ impl Node {
             tracing::warn!(%error, "cannot store delivery progress: some events will be repeated");
         }
         if let Err(error) = app.core.analytics.flush().await {
-            tracing::warn!(%error, "the last figures could not be written");
+            tracing::warn!(%error, "cannot store the latest analytics counters");
         }
         if let Err(error) = app.realtime.meters.flush().await {
             tracing::warn!(%error, "cannot store the latest usage counts of apps");

@@ -92,7 +92,7 @@ impl Otlp {
         }
         if otlp("PROTOCOL").is_some_and(|protocol| !protocol.eq_ignore_ascii_case("http/protobuf")) {
             return Err(
-                "OTEL_EXPORTER_OTLP_PROTOCOL must be http/protobuf, which collectors serve on port 4318"
+                "OTEL_EXPORTER_OTLP_PROTOCOL must be http/protobuf. Collectors usually accept this protocol on port 4318"
                     .into(),
             );
         }
@@ -126,7 +126,7 @@ impl Otlp {
             self.processor.on_end(span);
         } else {
             self.queued.fetch_sub(1, Ordering::Relaxed);
-            DROPPED.failed(&"a span is dropped; raise OTEL_BSP_MAX_QUEUE_SIZE, or sample fewer tasks");
+            DROPPED.failed(&"a span was dropped; raise OTEL_BSP_MAX_QUEUE_SIZE, or sample fewer tasks");
         }
     }
 

@@ -16,16 +16,16 @@ pub fn may_connect(mount: Mount, principal: &Principal) -> Result<(), Refusal> {
     let (fits, message) = match mount {
         Mount::Agent => (
             !is_user,
-            "/socket/agent is for agents' keys and sessions; a user's token opens /socket/hirer and /socket",
+            "/socket/agent requires an agent key or session. With a user token, connect to /socket/hirer or /socket",
         ),
         Mount::Hirer => (
             is_user,
-            "/socket/hirer is for users' tokens; an agent's key or session opens /socket/agent and /socket",
+            "/socket/hirer requires a user token. With an agent key or session, connect to /socket/agent or /socket",
         ),
         Mount::Main => (true, ""),
         Mount::User => (
             principal.agent.is_some(),
-            "/user_socket is an agent's: a user's token names one of the user's as agent_id",
+            "/user_socket requires an agent. With a user token, set agent_id to one of the user's agents",
         ),
     };
     let refuse = |message: &str| Refusal::saying(ErrorCode::Forbidden, message);
@@ -34,7 +34,7 @@ pub fn may_connect(mount: Mount, principal: &Principal) -> Result<(), Refusal> {
     }
     principal
         .require(Scope::Connect)
-        .map_err(|_| refuse("the credential lacks the scope connect, which opens sockets"))
+        .map_err(|_| refuse("opening a socket requires a credential with the scope connect"))
 }
 
 /// Whether a principal may join a topic. `task` is the task a stream or a channel belongs to, if there is one.

@@ -141,7 +141,9 @@ describe("an end user", () => {
     const whole = [];
     while (whole.length < 20) whole.push(await read(hog));
     assert.deepEqual([whole[0], whole.at(-1), await read(ann)], [true, false, true]);
-    await until("the log has the cause", () => /response was interrupted.*large_bytes_max/.test(world.server.logs));
+    await until("the log has the cause", () =>
+      /protocol endpoint was interrupted.*large_bytes_max/.test(world.server.logs),
+    );
   });
 
   test("reads nothing that the backend has set for the worker, and replaces none of it", async () => {

@@ -174,7 +174,7 @@ describe("behind one address", () => {
       const asOperator = async (headers = {}) =>
         (await own.request("GET", "/api/v1/admin/users", { token, headers })).status;
       assert.equal(await asOperator(), 200);
-      assert.equal(/less than 20 characters/.test(own.logs), status === 429, own.logs);
+      assert.equal(/fewer than 20 characters/.test(own.logs), status === 429, own.logs);
       await lockOut(own);
       assert.equal(await asOperator(), status, token);
       await until("the lockout ends", async () => (await asOperator()) === 200);

@@ -78,6 +78,6 @@ describe("protocol versions", () => {
   test("an impossible deprecation keeps the node from starting", async () => {
     const ended = await muster(["config", "--set", 'protocol.deprecated={"2.0.1"="2026-01-01T00:00:00Z"}']);
     assert.equal(ended.code, 1);
-    assert.match(ended.stderr, /protocol\.deprecated: there is no version 2\.0\.1/);
+    assert.match(ended.stderr, /protocol\.deprecated: version 2\.0\.1 does not exist/);
   });
 });

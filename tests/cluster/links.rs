@@ -182,8 +182,8 @@ fn another_cluster_is_turned_away_and_both_sides_say_so() {
     let mut settings = links.settings("b", &["a"]);
     settings.push("cluster.name=other".to_owned());
     let mut b = links.start("b", &[], &settings);
-    until("b says it", || b.log().contains("is of cluster"));
-    until("a says it", || a.log().contains("is of cluster"));
+    until("b says it", || b.log().contains("belongs to cluster"));
+    until("a says it", || a.log().contains("belongs to cluster"));
     assert!(!b.comes("up", Duration::from_secs(1)));
     assert!(b.log().matches("WARN").count() <= 2, "it is said once:\n{}", b.log());
 }
@@ -200,15 +200,15 @@ fn of_two_processes_with_one_name_the_older_is_kept_out() {
     assert_eq!(a.wait_for("down", "b"), first);
     assert_ne!(a.wait_for("up", "b"), first);
     new.wait_for("up", "a");
-    until("the older hears why", || old.log().contains("is older than incarnation"));
-    until("and a says it", || a.log().contains("is older than incarnation"));
+    until("the older hears why", || old.log().contains("started earlier than a known process"));
+    until("and a says it", || a.log().contains("started earlier than a known process"));
     old.advance_until_down("a");
     assert!(!a.comes("down", Duration::from_secs(2)), "the newer one stays");
     // And nobody links to a process of its own name.
     let mut settings = links.settings("d", &["b"]);
     settings.extend(["cluster.node=b".to_owned()]);
     let twin = links.start("d", &[], &settings);
-    until("the twin hears why", || twin.log().contains("every node needs a name of its own"));
+    until("the twin hears why", || twin.log().contains("Set a unique cluster.node"));
 }
 
 #[test]
@@ -242,15 +242,15 @@ fn with_certificates_nobody_else_gets_in_on_any_port() {
     a.wait_for("up", "b");
     b.wait_for("up", "a");
     let old = secured("c", &["a"], &before, "a");
-    until("what was signed before is nothing now", || old.log().contains("no link to another node"));
+    until("what was signed before is nothing now", || old.log().contains("cannot connect to another node"));
     drop(old);
 
     // Another authority; a certificate that names another node; no TLS at all.
     let mut stranger = secured("c", &["a"], &theirs, "c");
     let mut masked = secured("d", &["a"], &ours, "b");
-    until("a says who is masked", || a.log().contains("is another node's"));
-    until("the masked one hears it", || masked.log().contains("is another node's"));
-    until("the stranger hears it", || stranger.log().contains("no link to another node"));
+    until("a says who is masked", || a.log().contains("issued for another node"));
+    until("the masked one hears it", || masked.log().contains("issued for another node"));
+    until("the stranger hears it", || stranger.log().contains("cannot connect to another node"));
     let mut plain = links.start("d", &[], &links.settings("d", &["a"]));
     for node in [&mut stranger, &mut masked, &mut plain] {
         assert!(!node.comes("up", Duration::from_millis(500)));
@@ -305,8 +305,8 @@ fn a_neighbouring_version_is_understood_and_a_far_one_is_told() {
     };
     assert_eq!(greet(2, 1)["Hello"]["connection"], 77);
     let told = greet(9, 8)["Refused"]["reason"].as_str().unwrap().to_owned();
-    assert!(told.contains("speaks versions 8 to 9"), "{told}");
-    until("a says it too", || a.log().contains("speaks versions 8 to 9"));
+    assert!(told.contains("supports protocol versions 8 to 9"), "{told}");
+    until("a says it too", || a.log().contains("supports protocol versions 8 to 9"));
 }
 
 /// Starts a node with room for four handshakes, and opens forty connections to it that say nothing.

@@ -317,7 +317,7 @@ fn repeated_forged_and_malformed_envelopes_are_refused_and_counted() {
     back.check(&mut a);
     assert_eq!([refused(&mut b, "repeated"), refused(&mut b, "malformed")], [1, 1]);
     assert_eq!([refused(&mut b, "forged"), refused(&mut a, "forged")], [3, 2]);
-    assert!(b.log().contains("messages of Redis are refused"));
+    assert!(b.log().contains("rejected messages from Redis"));
     check_unbroken([&mut a, &mut b]);
 }
 

@@ -182,14 +182,18 @@ test("the operator reads everything, and changes nothing by it", async () => {
     const unnamed = await server.request("GET", `/api/v1/${path}`, as);
     assert.deepEqual(
       [unnamed.status, unnamed.error.message],
-      [403, "name whose: X-Agent-ID header, or X-User-ID"],
+      [403, "set the X-Agent-ID or X-User-ID header to select the account to read"],
       path,
     );
     const named = await server.request("GET", `/api/v1/${path}`, { ...as, agent: client.id });
     assert.equal(named.status, 200, `${path}: ${named.text}`);
   }
   const ofUser = await server.request("GET", "/api/v1/messages", { ...as, headers: { "x-user-id": user.id } });
-  assert.notEqual(ofUser.error?.message, "name whose: X-Agent-ID header, or X-User-ID", "a user is somebody, too");
+  assert.notEqual(
+    ofUser.error?.message,
+    "set the X-Agent-ID or X-User-ID header to select the account to read",
+    "a user is somebody, too",
+  );
   assert.ok((await ids("webhooks")).includes(webhook.id));
   assert.equal((await server.request("GET", `/api/v1/tasks/${crypto.randomUUID()}`, as)).status, 404);
 
@@ -200,7 +204,7 @@ test("the operator reads everything, and changes nothing by it", async () => {
   ]) {
     const refused = await server.request(method, `/api/v1/${path}`, { ...as, agent: client.id, body: {} });
     assert.equal(refused.status, 401, `${method} ${path}`);
-    assert.match(refused.error.message, /the operator's token reads here and changes nothing/);
+    assert.match(refused.error.message, /the operator token has read-only access/);
   }
 });
 

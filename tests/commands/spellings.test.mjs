@@ -186,7 +186,7 @@ describe("typed input", () => {
       await schedules.set("old", { cron: "0 9 1 2 *" });
       await query(world.server, `UPDATE schedules SET definition = replace(definition, '0 9 1 2 *', '${cron}')`);
       const { warnings, next_times: times } = await schedules.set("old", { cron });
-      assert.match(warnings[0], /keeps its meaning/);
+      assert.match(warnings[0], /existing schedule still runs/);
       assert.equal(Date.parse(times[2]) - Date.parse(times[1]), gapMs);
     }
     await schedules.set("old", { every_ms: 60_000, task: { capability: "none" } });

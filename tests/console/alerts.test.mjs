@@ -132,7 +132,10 @@ onAnalyticsNode(
       assert.equal((await until("tasks are stuck", () => alertOf(fleet.owner, "stuck_tasks"))).capability, "chat");
       assert.deepEqual(await list(server, other.owner, "alerts"), []);
       const headers = { cookie: await cookieOf(server, fleet.owner.token) };
-      assert.match((await server.request("GET", "/console/alerts", { headers })).text, /<bdi>chat<[^]*no worker takes/);
+      assert.match(
+        (await server.request("GET", "/console/alerts", { headers })).text,
+        /<bdi>chat<[^]*no worker is claiming/,
+      );
 
       await fleet.worker();
       await until("both are over", () => ours.alerts.filter(({ severity }) => severity === "info").length === 2);

@@ -437,7 +437,11 @@ test("the hooks of the list and of a task", async (t) => {
     await texts(page, "h2, p", "completed: Asking. Done.", "part completed: quick!", "part completed: slow!");
 
     await show("Task", { id: (await project.client.submit("shout", "not hers")).id });
-    await texts(page, "output", "The resource does not exist, or it is not yours.");
+    await texts(
+      page,
+      "output",
+      "The resource does not exist, or you do not have access to it. Check the id and the credential.",
+    );
   });
 
   await t.test("an unmounted hook leaves no request open, and React has warned of nothing", async () => {

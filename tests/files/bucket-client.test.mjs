@@ -135,7 +135,7 @@ for (const [name, variables] of Object.entries({
 
     await writeFile(tokenFile, "private-token");
     aws.failure = () => [403, "AccessDenied"];
-    assert.match(await aws.doctor(env), /^fail.*credential service answers 403 Forbidden AccessDenied/);
+    assert.match(await aws.doctor(env), /^fail.*credential service returned 403 Forbidden AccessDenied/);
   });
 }
 
@@ -145,7 +145,7 @@ test("the doctor finds each missing permission and incomplete credentials", asyn
   assert.equal(aws.objects.size, 0);
   for (const denied of ["GET", "PUT", "DELETE"]) {
     aws.failure = (method) => method === denied && [403, "AccessDenied"];
-    assert.match(await aws.doctor(KEYS), /^fail.*the bucket answers 403 Forbidden AccessDenied$/, denied);
+    assert.match(await aws.doctor(KEYS), /^fail.*the bucket returned 403 Forbidden AccessDenied$/, denied);
   }
   assert.match(await aws.doctor({ AWS_ACCESS_KEY_ID: "id" }), /^fail.*AWS_SECRET_ACCESS_KEY is not/);
 });

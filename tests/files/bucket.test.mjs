@@ -69,7 +69,7 @@ describe("with a bucket", () => {
     await restartWith({ AWS_SECRET_ACCESS_KEY: "the-wrong-secret" });
     const erase = () => server.request("DELETE", "/api/v1/external-clients/ben", { key: client.key });
     assert.deepEqual([(await files.tryUpload("x")).status, (await erase()).status], [503, 503]);
-    assert.match(server.logs, /the bucket answers 403 Forbidden SignatureDoesNotMatch/);
+    assert.match(server.logs, /the bucket returned 403 Forbidden SignatureDoesNotMatch/);
     assert.doesNotMatch(server.logs, /the-wrong-secret|X-Amz/);
     await restartWith(bucket.env);
     assert.equal((await erase()).status, 200);

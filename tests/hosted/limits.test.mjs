@@ -38,7 +38,7 @@ describe("bounds of hosted agents", { concurrency: 2 }, () => {
     await assert.rejects(bareHost(world, reader.api_key), /403/);
     const caller = await bareHost(world, stranger.key, { classes: [] });
     caller.say({ t: "ask", q: 1, what: "wake", class: "room", name: "one" });
-    assert.match((await until("an answer", () => caller.got("answer")[0])).error, /somebody else/);
+    assert.match((await until("an answer", () => caller.got("answer")[0])).error, /another owner/);
     const given = await server.ok("PUT", "/api/v1/admin/agent-classes/Room", {
       token: server.adminToken,
       body: { owner_id: stranger.id },
@@ -121,9 +121,9 @@ describe("bounds of hosted agents", { concurrency: 2 }, () => {
     escaped.send("\u0001".repeat(1024 * 1024));
     await becomes(() => [second.code, large.code, escaped.code], [1013, 1009, 1009]);
     await room.call("addLater", [600]);
-    await assert.rejects(room.call("addLater", [600]), /1 timers at most/);
+    await assert.rejects(room.call("addLater", [600]), /at most 1 timers/);
     assert.deepEqual(await room.call("addAt", ["other", 2]), [1, 2]);
-    await assert.rejects(room.call("addAt", ["other", 50]), /2 others at most/);
+    await assert.rejects(room.call("addAt", ["other", 50]), /at most 2 calls to other agents/);
   });
 
   test("a full instance or host is not stuck on calls of its own, or on streams of a client that has gone", async (t) => {

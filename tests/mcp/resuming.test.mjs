@@ -124,7 +124,7 @@ onMcpNode("resuming", [], (world) => {
         body: method === "POST" ? initialize() : undefined,
       });
       assert.equal(status, 401);
-      assert.match(message.error.message, /operator's token stands for no agent.*agent's key/);
+      assert.match(message.error.message, /operator token cannot act as an agent.*agent key/);
     }
   });
 });

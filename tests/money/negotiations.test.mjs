@@ -398,9 +398,9 @@ onNegotiationsNode("negotiations", [], (world) => {
     const forgeries = [
       [{ amount: "91" }, /mean/],
       [{ terms: { ...terms, a: "e" } }, /terms_sha256/],
-      [{ provider_agent_id: client.id }, /one agent/],
-      [{ client_offer: { ...agreement.client_offer, amount: "81" } }, /client_offer: the statement/],
-      [{ accept: { ...agreement.accept, agent_id: provider.id } }, /accept: the statement/],
+      [{ provider_agent_id: client.id }, /the same agent/],
+      [{ client_offer: { ...agreement.client_offer, amount: "81" } }, /client_offer: the signed statement/],
+      [{ accept: { ...agreement.accept, agent_id: provider.id } }, /accept: the signed statement/],
       [
         { provider_offer: { ...agreement.provider_offer, signature: agreement.client_offer.signature } },
         /provider_offer: the signature/,

@@ -25,7 +25,7 @@ test("the documents that are served are those in the repository", async () => {
     assert.deepEqual(answer.body, JSON.parse(await docs(name)), name);
   }
   const served = (await server.request("GET", "/api/v1/errors.json")).body;
-  const [table] = (await docs("errors.md")).split("\n## ");
+  const table = (await docs("errors.md")).split("\n## ").find((section) => section.startsWith("Request errors"));
   const rows = table.split("\n").filter((line) => /^\| `/.test(line));
   const documented = rows.map((row) => {
     const [reason, code, status, retryable, meaning] = row

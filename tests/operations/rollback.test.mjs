@@ -93,7 +93,7 @@ describe("one store, through an upgrade and a rollback", () => {
     await server.stop();
     await skipMinute();
     const from = urlOf(server) ? "store.url" : server.dataDir;
-    await assertRefused(["store", "copy", "--from", from, "--to", terminal.home.file("copy")], /use a newer one/);
+    await assertRefused(["store", "copy", "--from", from, "--to", terminal.home.file("copy")], /Use a newer release/);
   });
 
   test("after finalizing, the previous release refuses to start and names the release that the store needs", async () => {

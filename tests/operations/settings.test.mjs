@@ -59,7 +59,7 @@ test("an address of the store or a key that got lost is an error, not an empty s
 test("a name beside a level is a module's, and one alone that would turn everything off is refused", async () => {
   const server = await Server.start({ env: { MUSTER_LOG_LEVEL: "info,sqlx" } });
   await server.end();
-  assert.match(server.logs, /"level":"WARN","message":"[^"]*no level[^"]*","word":"sqlx"/);
+  assert.match(server.logs, /"level":"WARN","message":"[^"]*not a log level[^"]*","word":"sqlx"/);
   assert.match(server.logs, /"level":"INFO"/);
   assert.match(await configured({ MUSTER_LOG_LEVEL: "rusqlite" }), /refused: .*alone.*info,rusqlite/s);
   assert.match(await configured({ MUSTER_LOG_LEVEL: "info,wran" }), /refused: .*"wran" is not a log level/s);

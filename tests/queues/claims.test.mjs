@@ -137,7 +137,7 @@ describe("claims", () => {
       [error.type, escrow, error.details.tries.map((used) => used.agent_id)],
       ["tries_exhausted", "refunded", killed],
     );
-    assert.match(error.message, new RegExp(`${killed[1]}, last heard at 20.*lost its connection`));
+    assert.match(error.message, new RegExp(`${killed[1]} \\(last seen at 20.*lost its connection`));
     const listed = async (who) => (await world.server.ok("GET", "/api/v1/tasks/dead-letters", who)).map(({ id }) => id);
     assert.deepEqual(
       [await listed(fleet.client), await listed(fleet.owner), await listed(await fleet.agent())],

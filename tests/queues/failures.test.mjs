@@ -152,7 +152,7 @@ describe("failed tasks", () => {
       await fleet.ok(agent, `POST /${task.id}/renew`, { attempt });
       assert.match(
         (await world.advanceUntil(fleet, task, "failed", LEASE_MS)).error.message,
-        /refused.*limits\.(task_document|http_body)_bytes_max/,
+        /rejected.*limits\.(task_document|http_body)_bytes_max/,
       );
     }
   });
@@ -164,7 +164,7 @@ describe("failed tasks", () => {
     await fleet.ask(agent, `PUT /${task.id}/complete`, { output: "x".repeat(200_000) });
     await fleet.give();
     await world.advance(61_000);
-    assert.match((await fleet.reaches(task, "failed")).error.message, /refused.*limits\.task_document_bytes_max/);
+    assert.match((await fleet.reaches(task, "failed")).error.message, /rejected.*limits\.task_document_bytes_max/);
   });
 
   test("a banned client's open tasks are cancelled", async () => {

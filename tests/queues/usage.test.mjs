@@ -291,7 +291,7 @@ describe("usage", () => {
     await rules.delete("all");
     await sleep(child, await acquire(child, {}));
     assert.deepEqual([await answer(ada, true), await answer(fleet.client, false)], [403, 200]);
-    assert.equal((await new Chat(fleet, "chat", ada).turns())[0].error.message, "The budget for this is spent.");
+    assert.equal((await new Chat(fleet, "chat", ada).turns())[0].error.message, "The spending limit has been reached.");
     await becomes(async () => (await fleet.ok(worker.agent, `GET /${child.task.id}`)).status, "cancelled");
   });
 

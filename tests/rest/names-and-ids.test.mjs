@@ -271,7 +271,7 @@ describe("spelling", () => {
             field,
             `${name} ${JSON.stringify(value).slice(0, 40)}: ${said.slice(0, 300)}`,
           );
-          assert.doesNotMatch(error.message, /does not fit/, `${name} ${field}`);
+          assert.doesNotMatch(error.message, /the value is not valid/, `${name} ${field}`);
         }
       }
     }

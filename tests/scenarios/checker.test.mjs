@@ -232,7 +232,7 @@ test("G8: a task and its retry share a limit on prices, in which a refund or a g
     verdict(PRICED, [settled(A, sale("C", status, { price: "4" })), ...entries, settled(B, held)], { paid: "5" });
   assert.deepEqual([after("cancelled"), after("completed", sent("Spend more?"))], ["", ""]);
   assert.equal(after("completed"), "G8 a price overdrew a budget");
-  const refused = settled({ ...A, error: { type: "budget_spent", message: "no room for a price of 4" } });
+  const refused = settled({ ...A, error: { type: "budget_spent", message: "a price of 4 would exceed the budget" } });
   assert.equal(verdict(PRICED, [refused], { paid: "3" }), "");
   assert.match(verdict(PRICED, [refused], { paid: "4" }), /^G8 a budget refused a price/);
 });

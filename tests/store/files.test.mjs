@@ -238,11 +238,11 @@ test("while its store is opened a node says that it lives and starts, and reques
   }
 });
 
-test("restoring a file that is no backup names that file, and leaves no store", async () => {
+test("restoring a file that is not a backup names that file, and leaves no store", async () => {
   const [file, folder] = [path.join(place, "backup.db.gz"), path.join(place, "never")];
   writeFileSync(file, gzipSync("SQLite format 3"));
   const { stderr } = await muster("restore", file, "--data-dir", folder).catch((error) => error);
-  assert.match(stderr, /^muster: .*backup\.db\.gz is no backup/m);
+  assert.match(stderr, /^muster: .*backup\.db\.gz is not a backup/m);
   assert.doesNotMatch(stderr, /store unavailable/);
   assert.ok(!readdirSync(folder).includes("muster.db"));
   await assert.rejects(muster("backup", path.join(place, "none.db"), "--data-dir", folder), ({ stderr }) =>

@@ -87,7 +87,7 @@ describe("a managed PostgreSQL", () => {
     for (const [MUSTER_STORE_URL, problem] of [
       [undefined, /store.url is not set/],
       [url, /CREATE EXTENSION citus/],
-      [`${url}?pgbouncer=true`, /needs PostgreSQL itself/],
+      [`${url}?pgbouncer=true`, /connect directly to PostgreSQL/],
     ]) {
       const { code, stderr } = await muster(["store", "distribute"], { env: { MUSTER_STORE_URL } });
       assert.notEqual(code, 0);
@@ -137,7 +137,7 @@ describe("a managed PostgreSQL", () => {
     await assertWorks(await serve(t, db.url, "store.schema=Muster One"), 1);
     await assertBothRefuse(
       `${db.url}?options=${encodeURIComponent('-c search_path=staging,"Muster\\ One"')}`,
-      /another installation's[^]*store\.schema/,
+      /another installation[^]*store\.schema/,
     );
     const staging = await serve(t, db.url, "store.schema=staging");
     assert.deepEqual(await staging.ok("GET", "/api/v1/admin/users", { token: staging.adminToken }), []);

@@ -129,7 +129,7 @@ onChannelNode("one node", [`limits.task_checkpoint_bytes_max=${CHECKPOINT_BYTES_
 
   test("each side sends its own direction, and what is the provider's to say the client cannot", async () => {
     const { client, provider, task, agents } = await world.table();
-    const only = (role) => ({ reason: "unauthorized", role, message: `only the task's ${role} sends this` });
+    const only = (role) => ({ reason: "unauthorized", role, message: `only the task's ${role} can send this event` });
     assert.deepEqual(await provider.refused("input_stream", { chunk: "x", seq: 1 }), only("client"));
     assert.deepEqual(await client.refused("output_stream", { chunk: "x", seq: 1 }), only("provider"));
     assert.deepEqual(await provider.refused("input_complete", closing("")), only("client"));

@@ -75,7 +75,9 @@ impl Listener for TopicListener {
                         let reply = Reply { number, node: admin.core.cluster.me().name.clone(), part };
                         admin.core.pubsub.publish_elsewhere(&reply_to, REPLY, &Json::of(&reply));
                     }
-                    Err(error) => tracing::warn!(%error, "cannot answer another node's console"),
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot respond to a console request from another node")
+                    }
                 }
             });
         } else if event == REPLY

@@ -127,12 +127,16 @@ impl Queue {
             Err(full.at(&limit).with("max", &most.messages).with("bytes_max", &most.bytes))
         };
         if !self.all.takes(bytes, bounds.all) {
-            return refused("its queue is full", self.all, bounds.all);
+            return refused(
+                "the recipient's mailbox is full. Retry after the recipient has acknowledged some messages",
+                self.all,
+                bounds.all,
+            );
         }
         let mine = self.senders.get(&from).copied().unwrap_or_default();
         if !mine.takes(bytes, bounds.each) {
             return refused(
-                "this sender has used up its share of the queue (limits.mailbox_sender_percent)",
+                "you have filled your share of the recipient's mailbox (limits.mailbox_sender_percent). Retry later",
                 mine,
                 bounds.each,
             );

@@ -95,7 +95,7 @@ impl Blocks {
             self.ends.lock().extract_if(|_, end| *end <= now).map(|(agent, _)| agent).collect();
         for agent in due {
             if let Err(refusal) = self.tell(agent).await {
-                tracing::warn!(%refusal, "cannot read the blocks of an agent");
+                tracing::warn!(%refusal, "cannot read an agent's block list");
                 self.ends.lock().insert(agent, now.plus_ms(1));
             }
         }

@@ -25,7 +25,7 @@ pub fn unknown(field: &'static str) -> Refusal {
 /// The error for an agent that is visible but accepts no work from the caller.
 #[must_use]
 pub fn takes_no_work(field: &'static str) -> Refusal {
-    let message = "its owner has chosen who may give it work, and you are not among them";
+    let message = "this agent does not accept work from you. Ask its owner to allow your agent";
     Refusal::field(ErrorCode::Forbidden, field, message)
 }
 

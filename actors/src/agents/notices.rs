@@ -271,7 +271,7 @@ impl Notices {
             Reading::Everything => self.read_everything().await,
         };
         if let Err(refusal) = result {
-            tracing::warn!(%refusal, "cannot read what another node has changed");
+            tracing::warn!(%refusal, "cannot reload a record that another node changed");
         }
     }
 

@@ -40,7 +40,7 @@ pub trait SocketHandler: Send + Sync + 'static {
     }
     /// Like [`Self::take_text`], for a binary message.
     fn take_binary(self: &Arc<Self>, _data: &[u8]) -> Result<(), &'static str> {
-        Err("this socket only sends")
+        Err("this socket does not accept messages from the client")
     }
     /// Called when the peer sends a close frame.
     fn on_peer_close(&self, _code: Option<u16>, _reason: &str) {}

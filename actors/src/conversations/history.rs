@@ -177,9 +177,11 @@ impl Conversations {
             .history(HistoryRequest { conversation, task, window, page, bytes_max, with_parts: true })
             .await
         {
-            Err(StoreError::NotFound) if page.after.is_some() => {
-                Err(Refusal::field(ErrorCode::InvalidPayload, "cursor", "must be a cursor of this history"))
-            }
+            Err(StoreError::NotFound) if page.after.is_some() => Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "cursor",
+                "must be a cursor from an earlier response for this history",
+            )),
             Err(StoreError::NotFound) if window.after.is_some() => Err(Window::not_on_path()),
             Err(StoreError::NotFound) => Err(no_such_turn("task_id")),
             found => Ok(found?),

@@ -56,7 +56,8 @@ impl Conversations {
                 return Ok(());
             }
         }
-        let message = "no other agent of this credential's owner has this capability: check its name, and start its worker once";
+        let message = "none of your other agents has this capability. Check the name, and start a worker once to \
+            register the capability";
         Err(Refusal::saying(ErrorCode::NotFound, message))
     }
 

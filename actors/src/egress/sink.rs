@@ -253,7 +253,11 @@ impl Sink {
         if waiting > queue_max {
             if class == Class::Control {
                 // The peer keeps sending requests without reading the replies.
-                self.close_locked(inner, CloseCode::Overloaded, "replies are not read");
+                self.close_locked(
+                    inner,
+                    CloseCode::Overloaded,
+                    "the client is not reading the server's replies",
+                );
             }
             return Err(Outcome::Full);
         }

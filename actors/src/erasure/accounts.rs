@@ -69,7 +69,7 @@ impl Erasure {
             store
                 .delete_accounts(accounts.to_vec())
                 .await?
-                .map_err(|money| blocked("its content is erased, but money has arrived meanwhile", &money))?;
+                .map_err(|money| blocked("the account's content was erased, but the account received money during the deletion. To finish deleting it", &money))?;
             accounts.iter().for_each(|id| self.core.notices.deleted(AgentId::from_bytes(*id)));
         }
         self.core.quotas.changed(owner);

@@ -60,7 +60,11 @@ fn blocked(reason: &str, Unsettled { balances, escrow, payment_channels }: &Unse
         escrow.iter().map(|(task, amount)| format!("end task {task}, which holds {amount} in escrow")),
     );
     steps.extend(payment_channels.iter().map(|channel| format!("close payment channel {channel}")));
-    steps.extend(balances.iter().map(|(id, amount)| format!("debit or transfer the {amount} that {id} has")));
+    steps.extend(
+        balances
+            .iter()
+            .map(|(id, amount)| format!("debit or transfer the balance of {amount} in account {id}")),
+    );
     Refusal::saying(ErrorCode::ErasureBlocked, format!("{reason}: {}", steps.join("; ")))
         .with("balances", balances)
         .with("escrow", escrow)
@@ -82,7 +86,9 @@ impl Erasure {
     pub async fn erase(self: &Arc<Self>, subject: Subject) -> Result<Option<ErasedCounts>, Refusal> {
         self.core.upgrades.require(Feature::Waits).await?;
         let begun = self.core.store.begin_erasure(subject.clone(), self.core.environment.now()).await?;
-        let revoked = begun.map_err(|money| blocked("money has to be settled first", &money))?;
+        let revoked = begun.map_err(|money| {
+            blocked("the account cannot be deleted until its money is settled. Do this first", &money)
+        })?;
         self.core.notices.credentials_ended(&revoked, "account deleted");
         tokio::time::timeout(WAIT_MAX, self.start(subject)).await.ok().transpose()
     }

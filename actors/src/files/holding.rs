@@ -26,7 +26,7 @@ pub fn reader_for(party: FileParty, task: &Task) -> FileReader {
 
 #[must_use]
 pub fn unreadable(file: FileId) -> Refusal {
-    let message = "a file does not exist, has expired, or is not the sender's to read";
+    let message = "an attached file does not exist, has expired, or is not readable by the sender. Upload the file again";
     Refusal::saying(ErrorCode::InvalidPayload, message).with("file_id", &file)
 }
 

@@ -59,7 +59,11 @@ impl Files {
     }
 
     fn bucket(&self) -> StoreResult<&dyn Bucket> {
-        let unset = || StoreError::Unavailable("a file is in a bucket, and files.bucket is not set".into());
+        let unset = || {
+            StoreError::Unavailable(
+                "the file is stored in a bucket, but files.bucket is not set on this node".into(),
+            )
+        };
         self.bucket.as_deref().ok_or_else(unset)
     }
 
@@ -91,7 +95,7 @@ impl Files {
             return Ok(content);
         }
         self.context.store.file(file.id, None).await?.ok_or(ErrorCode::NotFound)?;
-        tracing::error!(file = %file.id, piece = number, file.is_in_bucket, "a file's piece is missing or damaged");
+        tracing::error!(file = %file.id, piece = number, file.is_in_bucket, "part of a file is missing or damaged");
         Err(ErrorCode::FileDamaged.into())
     }
 }

@@ -33,9 +33,10 @@ pub(crate) struct Upload<'a> {
 
 fn unless_discarded(error: StoreError) -> Refusal {
     match error {
-        StoreError::NotFound => {
-            Refusal::saying(ErrorCode::NotFound, "the upload was too slow, or its owner was erased")
-        }
+        StoreError::NotFound => Refusal::saying(
+            ErrorCode::NotFound,
+            "the upload was discarded, because it took too long or the file's owner was deleted",
+        ),
         other => other.into(),
     }
 }

@@ -73,9 +73,14 @@ impl Calls {
         let name = &call.key.class;
         match self.classes.get(name).await.map_err(store_unavailable)? {
             Some(class) if owners.contains(&class.owner) => {}
-            Some(_) => return Err(format!("the agent {name} belongs to somebody else").into()),
+            Some(_) => return Err(format!("the agent {name} belongs to another owner").into()),
             None => {
-                return Err(Problem { why: format!("no host has ever had the agent {name}"), retry: true });
+                return Err(Problem {
+                    why: format!(
+                        "no host has registered the agent {name}. Check the name, and start its host"
+                    ),
+                    retry: true,
+                });
             }
         }
         let mut answering = self.requests.send_in_order(&call.key, call.inquiry, Some(place)).await;
@@ -86,7 +91,7 @@ impl Calls {
         loop {
             match answering.next().await {
                 part @ (Part::Body(_) | Part::Value(_)) if body.len() + part.bytes() > most => {
-                    return Err(format!("an answer to an agent has {most} bytes at most").into());
+                    return Err(format!("a response to another agent must be at most {most} bytes").into());
                 }
                 Part::Head(given) => head = Some(given),
                 Part::Value(given) | Part::Chunk(given) => value = Some(given),

@@ -120,7 +120,7 @@ impl Client {
 
     fn write_now(&self, frame: &Bytes) {
         if self.sink.write(Class::Broadcast, std::slice::from_ref(frame)) == Outcome::Full {
-            self.end(CloseCode::Overloaded, "what is sent is not read");
+            self.end(CloseCode::Overloaded, "the client is reading too slowly");
         }
     }
 

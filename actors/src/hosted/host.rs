@@ -402,7 +402,7 @@ impl Host {
             {
                 return line.close(
                     CloseCode::ForeignClass,
-                    &format!("the class {name} was given to somebody else, or deleted"),
+                    &format!("the class {name} was deleted or assigned to another owner"),
                 );
             }
         }

@@ -94,7 +94,9 @@ impl Line {
                 });
                 Ok(())
             }
-            (None, _) => Err("a host says hello first, and nothing else before it is welcome"),
+            (None, _) => {
+                Err("a host must send hello first, and wait for welcome before sending other frames")
+            }
         }
     }
 
@@ -115,27 +117,32 @@ impl Line {
                 Ok(_) => {
                     return self.close(
                         CloseCode::ForeignClass,
-                        &format!("the class {name} belongs to somebody else"),
+                        &format!("the class {name} belongs to another owner. Use a different class name"),
                     );
                 }
                 Err(StoreError::LimitReached) => {
                     return self.close(
                         CloseCode::ForeignClass,
-                        &format!("an owner has {most} classes at most (limits.hosted_classes_per_owner_max)"),
+                        &format!(
+                            "an owner can have at most {most} classes (limits.hosted_classes_per_owner_max)"
+                        ),
                     );
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot read the owner of a class");
-                    return self.close(CloseCode::Overloaded, "the store is away; come back");
+                    return self.close(CloseCode::Overloaded, "the store is unavailable. Reconnect later");
                 }
             }
         }
         if let Some(taken) = hello.classes.iter().find(|class| hosted.offers.is_of_other_project(class)) {
-            let why = format!("another project hosts {}; keep them apart with --prefix", taken.class);
+            let why = format!(
+                "another project hosts {}. Use --prefix to give each project its own class names",
+                taken.class
+            );
             return self.close(CloseCode::ForeignClass, &why);
         }
         let Ok(sizes) = hosted.sizes().await else {
-            return self.close(CloseCode::Overloaded, "the store is away; come back");
+            return self.close(CloseCode::Overloaded, "the store is unavailable. Reconnect later");
         };
         let host = Host::new(&hosted.hosts, self.identity.clone(), hello, sizes);
         hosted.hosts.add(&host);
@@ -175,7 +182,7 @@ impl Connection for Line {
         if !self.has_hello.load(Ordering::Acquire)
             && self.silent_ms(now_ms) >= self.hosted.core.limits.handshake_timeout_ms
         {
-            self.close(CloseCode::Disconnected, "no hello has come");
+            self.close(CloseCode::Disconnected, "the host did not send hello in time");
         }
     }
 
@@ -229,7 +236,7 @@ impl SocketHandler for Line {
     }
 
     fn take_binary(self: &Arc<Self>, _data: &[u8]) -> Result<(), &'static str> {
-        Err("a host speaks text")
+        Err("a host must send text frames, not binary frames")
     }
 
     /// Ends the connection and its session, since resuming would resend the same frames.

@@ -146,7 +146,7 @@ impl Instances {
                 Awake { instances, slot, alarm: None, call_order: CallOrder::default(), has_ended: false };
             let Some(supervisor) = awake.instances.awake.supervisor() else { return };
             if let Err(error) = Actor::spawn_linked(None, InstanceActor, awake, supervisor).await {
-                tracing::error!(%error, "an agent cannot be woken");
+                tracing::error!(%error, "cannot wake a hosted agent");
             }
         });
     }

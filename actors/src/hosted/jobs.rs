@@ -33,7 +33,7 @@ const PAYLOAD_BYTES_PER_ANSWER: usize = 1024 * 1024;
 
 pub(super) fn store_unavailable(error: StoreError) -> Problem {
     tracing::warn!(%error, "store request of a hosted agent failed");
-    Problem { why: "the store is away".into(), retry: true }
+    Problem { why: "the store is unavailable. Retry later".into(), retry: true }
 }
 
 /// Retries a write until it succeeds. Returns `false` if a newer epoch has fenced the write off.
@@ -156,7 +156,7 @@ impl Jobs {
         self.timers.wake();
         match set {
             Err(StoreError::LimitReached) => {
-                Ok(Err(format!("an agent has {most} timers at most (limits.hosted_timers_max)").into()))
+                Ok(Err(format!("an agent can have at most {most} timers (limits.hosted_timers_max)").into()))
             }
             set => Ok(Ok(Some(Json::of(&set?)))),
         }

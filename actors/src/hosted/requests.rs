@@ -42,7 +42,10 @@ impl Pending {
             return;
         }
         if self.bytes > AHEAD_BYTES_MAX {
-            part = Part::Failed(Failure::TooLarge, "the agent sends faster than it is read".into());
+            part = Part::Failed(
+                Failure::TooLarge,
+                "the agent sent its response faster than the caller could read it".into(),
+            );
         }
         self.is_over = part.is_last();
         self.bytes += part.bytes() + size_of::<Part>();

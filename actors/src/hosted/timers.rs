@@ -161,7 +161,7 @@ impl Timers {
                 Ok(()) | Err(Failure::Threw | Failure::TooLarge) => break,
                 Err(Failure::Interrupted) if interruptions + 1 < INTERRUPTIONS_MAX => interruptions += 1,
                 Err(Failure::Interrupted) => {
-                    tracing::warn!(class = %key.class, "a timer was interrupted repeatedly; this run is given up");
+                    tracing::warn!(class = %key.class, "a timer was interrupted repeatedly, so this run is skipped");
                     break;
                 }
                 Err(Failure::Moved | Failure::NotRun | Failure::NoStart) => {

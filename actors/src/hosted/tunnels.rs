@@ -39,7 +39,7 @@ impl Tunnel {
             return;
         };
         if host.is_overloaded() {
-            return self.close(CloseCode::Overloaded.number(), "what is sent is not read");
+            return self.close(CloseCode::Overloaded.number(), "the client is reading too slowly");
         }
         host.send(&ToHost::TunnelSend { s: self.number, text: body.as_text(), b64: body.as_base64() });
     }
@@ -84,7 +84,7 @@ impl Tunnels {
         match frame {
             TunnelFrame::Open { key, id } => {
                 if open.contains_key(&number) || !classes.iter().any(|class| class.class == key.class) {
-                    return Err("a tunnel has a new number, and leads to a class of this host");
+                    return Err("a tunnel must use an unused number and a class that this host serves");
                 }
                 let tunnel = self.create(number, key, id);
                 if open.len() < self.seats.relay.context.limits.hosted_tunnels_per_host_max {
@@ -93,7 +93,7 @@ impl Tunnels {
                 } else {
                     tunnel.close(
                         CloseCode::Overloaded.number(),
-                        "limits.hosted_tunnels_per_host_max is reached",
+                        "the host has too many open tunnels (limits.hosted_tunnels_per_host_max)",
                     );
                 }
             }
@@ -137,7 +137,7 @@ impl Tunnels {
             .saturating_mul(LARGEST_MESSAGES_MAX)
             .saturating_add(limits.hosted_queue_bytes_max);
         if tunnel.seat.unfinished_bytes() > most {
-            tunnel.close(CloseCode::Overloaded.number(), "too much waits for this agent");
+            tunnel.close(CloseCode::Overloaded.number(), "too many messages are queued for this agent");
         }
         if !tunnel.is_closing.load(Ordering::Relaxed) {
             self.seats.forward(&tunnel.seat, Event::Message(body));

@@ -220,7 +220,8 @@ impl Messages {
             Some(from) => from,
             None => principal.acting_agent()?,
         };
-        let foreign = || Refusal::field(ErrorCode::Forbidden, "from_agent_id", "is not your agent");
+        let foreign =
+            || Refusal::field(ErrorCode::Forbidden, "from_agent_id", "must be one of your own agents");
         let sender = match self.addresses.of(from).await {
             Ok(sender) if speaks_for(principal, from, &sender) => sender,
             // Somebody else's agent and one that does not exist give the same answer.
@@ -461,7 +462,7 @@ fn check_signature(
 ) -> Result<(), Refusal> {
     let Some(signature) = &request.signature else {
         if version >= Version::SIGNED {
-            let message = format!("is needed in protocol version {version}");
+            let message = format!("is required in protocol version {version}");
             return Err(Refusal::field(ErrorCode::InvalidSignature, "signature", message));
         }
         return Ok(());

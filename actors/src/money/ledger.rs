@@ -97,7 +97,11 @@ impl Ledger {
         order: Order,
     ) -> Result<Posted, Refusal> {
         if from == to {
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "id", "must be another agent's entry"));
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "id",
+                "must be another agent's entry, because an agent cannot reward itself",
+            ));
         }
         let name = self.name(&order)?;
         self.post(ledger::reward(knowledge, from, to, order.amount, &name, self.context.environment.now()))
@@ -130,7 +134,8 @@ impl Ledger {
                 Ok(Posted { entry: before, is_duplicate: true })
             }
             Some(_) => {
-                let message = "a different movement already has this reference";
+                let message =
+                    "this reference was already used for a different transaction. Use a new reference";
                 Err(Refusal::field(ErrorCode::AlreadyExists, "reference", message))
             }
         }

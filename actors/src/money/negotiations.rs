@@ -311,7 +311,11 @@ impl Negotiations {
             // Once the key has expired, this counts as a new request.
             Box::pin(self.create(caller, request, None)).await
         } else if refusal.code == ErrorCode::AlreadyExists && earlier.side_of(caller.id).is_none() {
-            Err(Refusal::field(ErrorCode::InvalidPayload, "session_id", "cannot be used: pick a new UUID"))
+            Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "session_id",
+                "cannot be used. Generate a new UUID",
+            ))
         } else {
             Err(refusal)
         }
@@ -400,7 +404,7 @@ impl Negotiations {
             _ => return Err(unknown()),
         };
         if named.is_some_and(|named| named != other) {
-            let message = "is not the other party of the task";
+            let message = "must be the other agent involved in the task";
             return Err(Refusal::field(ErrorCode::InvalidPayload, "to_agent_id", message));
         }
         Ok((side, other))

@@ -126,7 +126,7 @@ impl State {
             tracing::warn!(
                 refused,
                 entries = self.replicas.remote_entries(),
-                "presence replication is incomplete; muster_presence_refused_total says why"
+                "presence replication is incomplete. See the metric muster_presence_refused_total for the reason"
             );
         }
     }

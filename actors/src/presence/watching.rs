@@ -118,7 +118,7 @@ impl SlowWatcher {
         if taken_bytes > self.taken_bytes {
             (self.since_ms, self.taken_bytes) = (now_ms, taken_bytes);
         } else if now_ms.saturating_sub(self.since_ms) >= STALL_MS {
-            sink.close(CloseCode::Overloaded, "too slow");
+            sink.close(CloseCode::Overloaded, "the client is reading presence updates too slowly");
         }
         sink.is_closed()
     }

@@ -142,7 +142,7 @@ impl Calls {
         if tasks.iter().all(|task| children.contains(task)) {
             return Ok(());
         }
-        Err(Refusal::field(ErrorCode::InvalidPayload, "tasks", "must have only children of this task"))
+        Err(Refusal::field(ErrorCode::InvalidPayload, "tasks", "must contain only children of this task"))
     }
 
     /// Builds the event for a worker's call. If it ends the claim or writes to the stream, first waits until earlier chunks are stored.

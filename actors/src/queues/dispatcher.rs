@@ -282,7 +282,7 @@ impl Worker for Dispatcher {
                     notifying.spawn(async move { notifier.notify(&jobs) });
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "the queues cannot be written");
+                    tracing::warn!(%error, "cannot write the task queues to the store");
                     self.failed(&batch, replies).await;
                 }
             }

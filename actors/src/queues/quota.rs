@@ -100,7 +100,13 @@ impl Quota {
         }
         let limit = Limit { setting: "queue.open_per_owner_max", value: self.open_max };
         let full = || {
-            Refusal::saying(ErrorCode::LimitReached, format!("{} queued tasks are open already", limit.value))
+            Refusal::saying(
+                ErrorCode::LimitReached,
+                format!(
+                    "you already have {} open tasks in queues. Wait for some to finish, or cancel them",
+                    limit.value
+                ),
+            )
         };
         self.try_add(owner, 1).then_some(()).ok_or_else(|| full().at(&limit))
     }

@@ -95,7 +95,7 @@ impl Submissions {
             match self.store_in_batch(job, position::owner_of(task), notify.clone()).await {
                 Some(stored) => stored,
                 None if self.state.monotonic_ms() < give_up_ms => self.store_again(task, notify).await,
-                None => Err(StoreError::Unavailable("the queues cannot be written".into())),
+                None => Err(StoreError::Unavailable("cannot write the task queues to the store".into())),
             }
         } else {
             self.store_alone(job, notify).await

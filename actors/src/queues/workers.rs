@@ -180,7 +180,9 @@ impl Workers {
         let mut waiting = self.waiting.lock();
         let count = waiting.entry(credential).or_default();
         if *count >= most {
-            let message = Some(format!("{most} claims wait under this credential already"));
+            let message = Some(format!(
+                "this credential already has {most} claim requests waiting. Retry when one has returned"
+            ));
             let limit = Limit { setting: "queue.waiting_claims_per_credential_max", value: most };
             return Err(Refusal { message, ..Refusal::rate_limited(1_000) }.at(&limit));
         }

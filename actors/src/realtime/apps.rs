@@ -109,7 +109,10 @@ impl Apps {
             None => app.is_bound && agent_of(&peer.grant.peer).is_some(),
         };
         for peer in self.directory.all().iter().filter(|peer| peer.app() == app.id && is_false(peer)) {
-            peer.close(CloseCode::InvalidToken, "the peer id is an agent's, who is bound to the app or was");
+            peer.close(
+                CloseCode::InvalidToken,
+                "this peer id is reserved for an agent that is or was bound to the app",
+            );
         }
     }
 

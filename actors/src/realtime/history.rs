@@ -91,7 +91,7 @@ impl Commit for Committer {
         match self.context.store.publish(publications, CHANNELS_MAX).await {
             Ok(stored) => items.into_iter().zip(stored).for_each(|(item, stored)| self.finish(item, stored)),
             Err(error) => {
-                tracing::warn!(%error, "messages of channels could not be stored");
+                tracing::warn!(%error, "cannot store channel messages");
                 items.into_iter().for_each(|item| item.answer.send(Err(Problem::BackendError)));
             }
         }

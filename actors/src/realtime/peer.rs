@@ -147,7 +147,7 @@ impl Peer {
         if !is_free && self.bucket.lock().take(self.rate, 1, now_ms).is_err() {
             self.close(
                 CloseCode::TooManyMessages,
-                "too many messages a second; the app's owner can raise the rate",
+                "too many messages per second. Send fewer, or ask the app's owner to raise the limit",
             );
             return;
         }
@@ -269,7 +269,9 @@ impl Peer {
 
     /// Closes the connection because its token is about to expire.
     pub(super) fn expire(&self) {
-        self.save_positions(|peer| peer.close(CloseCode::TokenExpired, "the token expires"));
+        self.save_positions(|peer| {
+            peer.close(CloseCode::TokenExpired, "the token is about to expire. Reconnect with a new token")
+        });
     }
 
     /// Stops reading frames. Returns `false` if the connection was closing already.
@@ -311,7 +313,7 @@ impl Connection for Peer {
         match code {
             CloseCode::Restart => self.save_positions(|peer| {
                 peer.write(&frame::going_away(RETRY_AFTER_MS));
-                peer.close(CloseCode::Disconnected, "the node is going away");
+                peer.close(CloseCode::Disconnected, "the node is shutting down");
             }),
             // The credential ended during registration, or too many others did to tell. Clients reconnect after this
             // code and authenticate again.

@@ -153,7 +153,7 @@ impl Room {
                 };
                 let Some((_, up_to)) = gap else { return };
                 if let Err(error) = room.read_up_to(up_to).await {
-                    tracing::warn!(%error, "messages of a channel are late: they cannot be read");
+                    tracing::warn!(%error, "cannot read a channel's messages, so their delivery is delayed");
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
@@ -182,7 +182,7 @@ impl Room {
                     Ok(read) => read,
                     Err(error) => {
                         tracing::warn!(%error, "cannot read a channel's history");
-                        return sink.close(CloseCode::Disconnected, "the store is away");
+                        return sink.close(CloseCode::Disconnected, "the store is unavailable. Retry later");
                     }
                 };
                 let last = read.last().map_or(up_to, |(seq, _)| *seq);

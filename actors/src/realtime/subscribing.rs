@@ -66,7 +66,7 @@ impl Peer {
         match &pattern {
             Some(_) if asked.options != SubscribeOptions::default() => {
                 return Err(Problem::Invalid(
-                    "channel must not be a pattern when since, last or group is given.",
+                    "`channel` must not be a pattern when `since`, `last` or `group` is set.",
                 ));
             }
             Some(pattern) => self.grant.may_listen(pattern)?,
@@ -76,7 +76,9 @@ impl Peer {
         if topic.is_some()
             && (asked.options.group.is_some() || matches!(asked.options.from, Some(Start::Last(_))))
         {
-            return Err(Problem::Invalid("last and group do not apply to this channel; since does."));
+            return Err(Problem::Invalid(
+                "This channel does not support `last` or `group`. Use `since` instead.",
+            ));
         }
         if let Some((Mount::Main, topic)) = topic {
             self.grant.may(Action::Presence)?;
@@ -148,7 +150,7 @@ impl Peer {
             (None, _) if asked.options.slots.is_some() => Err(INVALID_SLOTS),
             (Some(_), _) if !asked.features.groups => Err(Problem::NotEnabled),
             // Groups have no replay: missed messages went to other members.
-            (Some(_), Some(_)) => Err(Problem::Invalid("group cannot be combined with since or last.")),
+            (Some(_), Some(_)) => Err(Problem::Invalid("`group` cannot be combined with `since` or `last`.")),
             _ => Ok((asked, pattern)),
         }
     }
@@ -319,7 +321,10 @@ impl Peer {
             Outcome::Taken => {
                 self.realtime.context.metrics.delivered.inc();
             }
-            Outcome::Full => self.close(muster_protocol::wire::websocket::CloseCode::Overloaded, "too slow"),
+            Outcome::Full => self.close(
+                muster_protocol::wire::websocket::CloseCode::Overloaded,
+                "the client is reading presence updates too slowly",
+            ),
             Outcome::Gone => {}
         }
     }

@@ -43,7 +43,11 @@ impl Rules {
             self.context.store.rules(owner).await?.remove_entry(name).ok_or(ErrorCode::NotFound)?;
         let value = match (&rule.per, value) {
             (None, Some(_)) => {
-                return Err(Refusal::field(ErrorCode::InvalidPayload, "value", "needs a rule with per"));
+                return Err(Refusal::field(
+                    ErrorCode::InvalidPayload,
+                    "value",
+                    "is allowed only for a rule that sets `per`",
+                ));
             }
             (per, value) => per.as_ref().zip(value).map(|(per, value)| comparable(per, value).into_owned()),
         };
@@ -70,8 +74,8 @@ impl Rules {
     async fn change_rule(&self, owner: UserId, name: String, rule: Option<Rule>) -> Result<(), Refusal> {
         let changed = self.context.store.change_rule(owner, name, rule, self.context.environment.now()).await;
         if matches!(changed, Err(StoreError::LimitReached)) {
-            let message =
-                "an owner has at most 100 rules, of 1 MiB together: let `per` give each value its limit";
+            let message = "an owner can have at most 100 rules, totalling 1 MiB. Use one rule with `per` to apply \
+                 a limit to each value of a tag";
             return Err(Refusal::saying(ErrorCode::LimitReached, message));
         }
         self.queues.sweep_soon();

@@ -30,11 +30,15 @@ impl Delegation {
     /// The request as the client would send it.
     pub fn turn(&self, mut request: TurnRequest) -> Result<TurnRequest, Refusal> {
         if request.instruction.is_none() {
-            let message = "is missing: a worker cannot write a message in a user's name";
+            let message = "is missing. A worker must send an instruction, because it cannot write a message on behalf of a user";
             return Err(Refusal::field(ErrorCode::InvalidPayload, "instruction", message));
         }
         if request.external_client.is_some() && request.external_client != self.owner.external_client {
-            return Err(Refusal::field(ErrorCode::Forbidden, "external_client", "is that of the task"));
+            return Err(Refusal::field(
+                ErrorCode::Forbidden,
+                "external_client",
+                "must be omitted, or match the task's external_client",
+            ));
         }
         request.external_client.clone_from(&self.owner.external_client);
         request.tags = Some(request.tags.unwrap_or_default().inheriting(&self.tags)?);
@@ -67,13 +71,13 @@ impl Schedules {
         let root = self.access.root_of(task).await?;
         let client = self.store().agent(root.client).await?;
         if !worker.shares_owner_with(client.id, client.owner) {
-            let message = "a worker schedules and posts only for a client of its own owner";
+            let message = "a worker can create schedules and post turns only if it has the same owner as the task's client";
             return Err(Refusal::saying(ErrorCode::Forbidden, message));
         }
         let conversation = match root.turn_of() {
             Some(id) => {
                 let deleted =
-                    || Refusal::saying(ErrorCode::TaskNotActive, "the task's conversation is deleted");
+                    || Refusal::saying(ErrorCode::TaskNotActive, "the task's conversation was deleted");
                 Some(self.store().conversation(id).await?.ok_or_else(deleted)?.name)
             }
             None => None,

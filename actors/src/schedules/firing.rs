@@ -148,7 +148,10 @@ impl Schedules {
             }
             tokio::time::sleep(PAUSE_BETWEEN_TRIES).await;
         }
-        Err(Refusal::saying(ErrorCode::Overloaded, "the schedule is changing all the time"))
+        Err(Refusal::saying(
+            ErrorCode::Overloaded,
+            "the schedule could not be run because other requests kept changing it. Retry later",
+        ))
     }
 
     async fn prepare(
@@ -159,9 +162,11 @@ impl Schedules {
     ) -> Result<Firing, Refusal> {
         let if_busy = schedule.definition.if_busy;
         let run = match open_task.filter(|_| if_busy == IfBusy::Skip) {
-            Some(task) => {
-                Run::without_task(due_at, Outcome::Skipped, format!("the task {task} had not ended"))
-            }
+            Some(task) => Run::without_task(
+                due_at,
+                Outcome::Skipped,
+                format!("the previous task {task} was still open"),
+            ),
             None => match Box::pin(self.build(&schedule, clients)).await {
                 Ok(task) => {
                     return Ok(Firing {
@@ -180,7 +185,10 @@ impl Schedules {
     async fn build(&self, schedule: &Schedule, clients: &mut Clients) -> Result<Task, Refusal> {
         let client = self.client(schedule, clients).await?;
         if !client.status.may_connect() {
-            return Err(Refusal::saying(ErrorCode::Forbidden, "its client is suspended or banned"));
+            return Err(Refusal::saying(
+                ErrorCode::Forbidden,
+                "the agent that created the schedule is suspended or banned",
+            ));
         }
         let external_client = schedule.owner.external_client.clone();
         let request = TaskRequest { external_client, ..schedule.definition.task()? };

@@ -318,7 +318,7 @@ impl TaskAccess {
         id: TaskId,
         field: &'static str,
     ) -> Result<Task, Refusal> {
-        let refused = |code| Refusal::field(code, field, "must be a task that this agent works on");
+        let refused = |code| Refusal::field(code, field, "must be a task that this agent is working on");
         let task = match self.context.store.task_without_input(id).await {
             Err(StoreError::NotFound) => return Err(refused(ErrorCode::NotFound)),
             found => found?,

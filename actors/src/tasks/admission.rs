@@ -63,8 +63,7 @@ impl Admission {
 
     pub(crate) fn require_capabilities(&self, provider: &Agent, capability: &str) -> Result<(), Refusal> {
         if provider.handlers.has_trigger(capability) {
-            let message =
-                "names a handler for messages, offers or votes, whose tasks only the server creates";
+            let message = "is reserved for a handler of messages, offers or votes. Only the server can create tasks for these handlers";
             return Err(Refusal::field(ErrorCode::InvalidPayload, "capability", message));
         }
         if !self.settings.verify_capabilities {
@@ -138,8 +137,13 @@ impl Admission {
     /// task that has negotiated it.
     pub(crate) async fn agreement(&self, client: &Agent, id: AgreementId) -> Result<Document, Refusal> {
         self.context.upgrades.require(Feature::PaidWork).await?;
-        let unknown =
-            || Refusal::field(ErrorCode::NotFound, "agreement_id", "you are the client of no such agreement");
+        let unknown = || {
+            Refusal::field(
+                ErrorCode::NotFound,
+                "agreement_id",
+                "the agreement does not exist, or you are not its client",
+            )
+        };
         let agreement = if_found(self.context.store.agreement(id).await)?.ok_or_else(unknown)?;
         let buyer = self.context.store.agent(agreement.client).await?;
         if client.id == agreement.provider || !client.shares_owner_with(buyer.id, buyer.owner) {

@@ -99,7 +99,7 @@ impl Cancellation {
 
     /// Cancels descendants. Returns whether there were any.
     pub(crate) async fn cancel_each(&self, tasks: Vec<TaskId>) -> Result<bool, Refusal> {
-        let ending = Ending::cancelled(Some("a task above it was cancelled"));
+        let ending = Ending::cancelled(Some("a parent or ancestor task was cancelled"));
         let events = tasks.iter().map(|task| (*task, Event::End(ending.clone(), None))).collect();
         let mut refusals = self.queues.calls.apply_all(events).await.into_iter().filter_map(Result::err);
         refusals.find(|refusal| refusal.code != ErrorCode::TaskNotActive).map_or(Ok(!tasks.is_empty()), Err)

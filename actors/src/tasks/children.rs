@@ -38,7 +38,8 @@ pub(super) fn child_key(parent: TaskId, key: &str) -> RequestHash {
 
 fn not_continued(child: TaskId, why: &str) -> Refusal {
     let message = format!(
-        "the earlier child {child} {why}, and cannot be continued: retry with `from` at this call, which starts it anew"
+        "the child task {child} cannot be continued, because it {why}. To start a new child, retry the \
+         parent with `from` set to this call"
     );
     Refusal::saying(ErrorCode::TaskNotActive, message)
 }

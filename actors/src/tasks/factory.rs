@@ -54,7 +54,8 @@ impl TaskFactory {
         if let Some(field) = agreement.map(|_| "agreement_id").or(request.up_to.map(|_| "up_to"))
             && links.as_ref().is_some_and(|links| links.parent().is_none())
         {
-            let message = "cannot be used for a turn, because it pays for one task";
+            let message =
+                "cannot be used for a conversation turn, because an agreement pays for only one task";
             return Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         }
         let is_filled_in = agreement.is_some() || request.capability.is_empty();
@@ -151,7 +152,13 @@ impl TaskFactory {
             match self.context.store.team(team).await.map_err(Refusal::from) {
                 Ok(team) if team.has(task.client) => {}
                 Err(refusal) if refusal.code.retryable() => return Err(refusal),
-                _ => return Err(Refusal::field(ErrorCode::NotFound, "audience", "you are in no such team")),
+                _ => {
+                    return Err(Refusal::field(
+                        ErrorCode::NotFound,
+                        "audience",
+                        "the team does not exist, or you are not a member",
+                    ));
+                }
             }
         }
         self.queues.quota.admit(position::quota_key(task)).await?;

@@ -291,7 +291,8 @@ impl TaskFiles {
             return Err(ErrorCode::Forbidden.into());
         }
         if self.files.erase(FileSelection::Unattached(id), vec![file.client]).await? == 0 {
-            let message = "a task holds this file; delete that task, or its conversation";
+            let message =
+                "this file is attached to a task. To delete the file, delete that task or its conversation";
             return Err(Refusal::saying(ErrorCode::ErasureBlocked, message));
         }
         Ok(self.context.journals.clear().await?)

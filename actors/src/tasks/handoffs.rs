@@ -100,7 +100,7 @@ impl Handoffs {
         match self.context.store.task(id).await {
             Ok(task) if [task.client, task.provider].contains(&agent) => Ok(task),
             Ok(_) | Err(StoreError::NotFound) => {
-                Err(Refusal::field(ErrorCode::NotFound, field, "you have no such task"))
+                Err(Refusal::field(ErrorCode::NotFound, field, "the task does not exist, or it is not yours"))
             }
             Err(error) => Err(error.into()),
         }

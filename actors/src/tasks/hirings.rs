@@ -48,7 +48,7 @@ impl Hirings {
         key: Option<RequestHash>,
     ) -> Result<(Hiring, Task), Refusal> {
         if let Some(field) = request.agreement_id.map(|_| "agreement_id").or(request.up_to.map(|_| "up_to")) {
-            let message = "cannot be used for a hiring: create a task with it instead";
+            let message = "cannot be used for a hiring. Create a task instead";
             return Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         }
         let parent = request.parent_task_id;
@@ -113,7 +113,7 @@ impl Hirings {
         hiring.status.check_retry()?;
         let old = self.context.store.task(hiring.task).await?;
         if old.parent().is_some() {
-            let message = "this hiring's task is a child. Retry that task instead, or hire the agent again";
+            let message = "this hiring cannot be retried, because its task is a child task. Retry the task instead, or hire the agent again";
             return Err(Refusal::saying(ErrorCode::HiringNotActive, message));
         }
         let agent = self.admission.provider(client, hiring.agent).await?;

@@ -41,7 +41,7 @@ impl Reassignment {
         if before.agreement().is_some() || before.trigger().is_some() {
             return Err(Refusal::saying(
                 ErrorCode::TaskNotActive,
-                "a task under an agreement, or for a message, offer or vote, cannot be reassigned",
+                "a task cannot be reassigned if it uses an agreement, or if it handles a message, offer or vote",
             ));
         }
         let provider = self.admission.provider(client, provider).await?;

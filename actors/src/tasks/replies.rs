@@ -44,7 +44,11 @@ impl Replies {
             return Err(Refusal::field(ErrorCode::InvalidPayload, "answers[0].question", NOT_OPEN));
         }
         if request.options.is_some() && !task.has_message() {
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "options", "are only for a turn"));
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "options",
+                "is allowed only for a conversation turn",
+            ));
         }
         request.is_forwarded = matches!(requester, Requester::Forwarded(..));
         let mut admitted = None;
@@ -113,7 +117,7 @@ impl Replies {
             if !is_answer && !user.lists_target_of(&task) {
                 return Err(Refusal::saying(
                     ErrorCode::Forbidden,
-                    "this turn's target is not among this user's",
+                    "this end user is not allowed to use the capability or agent that handles this turn",
                 ));
             }
             drop(

@@ -73,9 +73,9 @@ impl Retries {
         Box::pin(self.create(client, newest, request, Some(key))).await.map_err(|mut refusal| {
             // With `from`, a retry of the requested task would repeat the steps that its retries have completed.
             if id != requested && refusal.field.as_deref() == Some("from") {
-                refusal.message = refusal
-                    .message
-                    .map(|text| format!("{text}, in a retry of {id}, which continued this task"));
+                refusal.message = refusal.message.map(|text| {
+                    format!("{text}. To do so, retry {id}, which is the latest retry of this task")
+                });
             }
             refusal
         })
@@ -91,7 +91,7 @@ impl Retries {
             Err(error) => return Err(error.into()),
         };
         let message = format!(
-            "is missing: the task was already retried as {id}, which {reason}. Name the first step to run again"
+            "is missing. The task was already retried as {id}, which {reason}. Set `from` to the first step to run again"
         );
         Err(Refusal::field(ErrorCode::InvalidPayload, "from", message))
     }

@@ -30,13 +30,15 @@ impl RetryChecks {
                 && self.is_open(retry).await?
             {
                 return refused(format!(
-                    "a task above it is being retried as {retry}, which continues its children. If that does not continue this one, retry it once {retry} has ended"
+                    "an ancestor of this task is being retried as {retry}, which may also continue this \
+                     task. Wait until {retry} has ended, then retry this task if necessary"
                 ));
             }
         }
         if let Some(child) = self.context.store.separately_retried_descendant(old.id).await? {
             return refused(format!(
-                "one of its children is being retried as {child}. Retry this task once that has ended, or cancel that first"
+                "a child of this task is being retried as {child}. Wait for that retry to end, or \
+                 cancel it, before you retry this task"
             ));
         }
         Ok(())
@@ -57,8 +59,7 @@ impl RetryChecks {
         }
         // A task outside the tree would outlast the conversation's deletion.
         if child.queue.as_ref().is_some_and(|record| record.links.conversation.is_some()) {
-            let message =
-                "this child belongs to another owner's conversation. Retry its turn, which continues it";
+            let message = "this child task belongs to another owner's conversation. To continue the child, retry the turn that created it";
             return Err(Refusal::saying(ErrorCode::TaskNotActive, message));
         }
         Ok(None)
@@ -90,7 +91,8 @@ impl RetryChecks {
         kept.retain(|record| !inheritance.dropped.contains(&record.number));
         if open == earlier && has_url(&kept) || self.continues_child_with_url(old.id, kept).await? {
             let message = format!(
-                "keeps a callback URL, which the open retry {open} is using. Cancel that retry first, or give 0"
+                "this retry would reuse a callback URL that the retry {open} is still using. Cancel \
+                 that retry first, or set `from` to 0"
             );
             return Err(Refusal::field(ErrorCode::InvalidPayload, "from", message));
         }

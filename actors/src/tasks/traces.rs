@@ -108,7 +108,9 @@ impl Traces {
         self.export_each(exporter.as_ref(), &mut exporting).await?;
         *exporting = std::mem::take(&mut *self.ended.lock());
         if exporting.len() >= ENDED_MAX {
-            tracing::warn!("tasks end faster than they can be traced; sample fewer with OTEL_TRACES_SAMPLER");
+            tracing::warn!(
+                "tasks are finishing faster than their traces can be exported. Lower the sampling rate with OTEL_TRACES_SAMPLER"
+            );
         }
         self.export_each(exporter.as_ref(), &mut exporting).await
     }

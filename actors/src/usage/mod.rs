@@ -99,7 +99,7 @@ impl Usage {
     }
 
     pub async fn change_budget(&self, task: &Task, change: &BudgetChange) -> Result<TaskUsage, Refusal> {
-        let message = "can only be changed for a task that was submitted with one";
+        let message = "cannot be changed, because the task was submitted without a budget";
         let (budget, waits) =
             task.budget().ok_or(Refusal::field(ErrorCode::InvalidPayload, "budget", message))?;
         if task.status.is_final() {
@@ -120,7 +120,7 @@ impl Usage {
         match self.context.store.usage_sums(owner, query).await {
             Err(StoreError::LimitReached) => Err(Refusal::saying(
                 ErrorCode::LimitReached,
-                "that gives too many sums: ask for a shorter time",
+                "the query would return too many rows. Request a shorter period",
             )),
             sums => Ok(sums?),
         }

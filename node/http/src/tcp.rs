@@ -34,7 +34,7 @@ impl Listener {
         loop {
             match self.0.async_io(Interest::READABLE, mio::net::TcpListener::accept).await {
                 Ok((tcp, from)) => return (Stream(State::Unregistered(tcp.into(), Reads::None)), from),
-                Err(error) => tracing::warn!(%error, "cannot accept"),
+                Err(error) => tracing::warn!(%error, "cannot accept a connection"),
             }
             tokio::time::sleep(RETRY_AFTER).await;
         }

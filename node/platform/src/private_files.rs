@@ -40,14 +40,15 @@ pub fn protect(path: &Path) -> Result<()> {
     if changed.is_ok() && mode(path)? & OTHERS == 0 {
         return Ok(());
     }
-    let why =
-        changed.err().map_or_else(|| "its file system keeps no modes".to_owned(), |error| error.to_string());
+    let why = changed
+        .err()
+        .map_or_else(|| "the file system does not support permissions".to_owned(), |error| error.to_string());
     let name = path.display();
     Err(Error::new(
         ErrorKind::PermissionDenied,
         format!(
-            "{name} may be read by others, and that cannot be changed ({why}): give it to the user that the node runs as, \
-             and to nobody else (chown, chmod 600)"
+            "{name} is readable by other users, and its permissions cannot be changed ({why}). Use \
+             chown and chmod 600 to restrict it to the user that runs the node"
         ),
     ))
 }

@@ -22,7 +22,7 @@ pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String>
     let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match read {
         Ok(found) if !found.is_empty() => Ok(found),
-        Ok(_) => Err(format!("{}: no certificate in it", file.display())),
+        Ok(_) => Err(format!("{}: the file contains no certificate", file.display())),
         Err(error) => Err(format!("{}: {error}", file.display())),
     }
 }

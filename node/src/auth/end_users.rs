@@ -73,7 +73,7 @@ fn refused(message: &str) -> Refusal {
 }
 
 fn invalid() -> Refusal {
-    refused("the token is invalid or revoked, or its app does not admit end users")
+    refused("the token is invalid or revoked, or its app does not allow end users")
 }
 
 fn expired() -> Refusal {
@@ -117,7 +117,7 @@ impl EndUserAuthenticator {
             checked.map_err(|denied| if denied == Denied::Expired { expired() } else { invalid() })?;
         let targets = claims
             .targets
-            .ok_or_else(|| refused("a token needs the claim targets to be used outside /v1"))?;
+            .ok_or_else(|| refused("the token must have a `targets` claim to be used outside /v1"))?;
         let mut caller = self
             .caller(
                 Identity { app, sub, issuer, expires_at: Timestamp::from_unix_ms(expires_s * 1_000) },
@@ -128,7 +128,7 @@ impl EndUserAuthenticator {
         caller.user.claims = claims.metadata;
         if let Some(tags) = claims.tags.filter(|tags| tags.as_str().starts_with('{')) {
             caller.user.tags =
-                checked_tags(tags.parse().map_err(|_| "tags must have strings as its values".into()))?;
+                checked_tags(tags.parse().map_err(|_| "the values in `tags` must be strings".into()))?;
         }
         Ok(caller)
     }
@@ -150,7 +150,9 @@ impl EndUserAuthenticator {
         })?;
         let keys = self.jwks.find(app, &provider.url, header.kid.as_deref(), now).await;
         if keys.is_empty() {
-            return Err(refused("the identity provider has no such key, or its keys cannot be fetched"));
+            return Err(refused(
+                "the token's signing key was not found at the identity provider, or the provider's keys cannot be fetched",
+            ));
         }
         let mut validation = Validation::new(header.alg);
         // The library checks only the signature: it knows neither the node's clock nor a token without `aud`.
@@ -160,7 +162,7 @@ impl EndUserAuthenticator {
         let claims = verified.ok_or_else(|| refused("the token's signature is wrong"))?.claims;
         claims::check(provider, &claims).map_err(|problem| refused(&problem))?;
         let Payload { sub, exp, nbf } =
-            claims.parse().map_err(|_| refused("the token needs the claims sub and exp"))?;
+            claims.parse().map_err(|_| refused("the token must have the claims `sub` and `exp`"))?;
         let time =
             |seconds: f64| Timestamp::from_unix_ms((seconds.clamp(0.0, u32::MAX.into()) * 1_000.0) as i64);
         if nbf.is_some_and(|nbf| time(nbf) > now.plus_ms(NOT_BEFORE_MS)) {

@@ -77,7 +77,8 @@ impl Default for Lockout {
 impl Lockout {
     /// The error for a wrong secret during the lockout.
     pub fn refusal(&self, now_ms: u64) -> Refusal {
-        let message = "too many wrong credentials came from this address (limits.auth_failures_per_ip); valid ones are still accepted";
+        let message = "too many wrong credentials came from this address (limits.auth_failures_per_ip). Valid \
+            credentials are still accepted";
         let wait_ms = self.until_ms.saturating_sub(now_ms).max(1);
         Refusal { message: Some(message.into()), ..Refusal::rate_limited(wait_ms) }
     }
@@ -91,7 +92,7 @@ impl Lockout {
 }
 
 fn no_permit() -> Refusal {
-    let message = "many credentials from this address are being checked, and this one was not yet: try again";
+    let message = "too many credentials from this address are waiting to be checked. Try again";
     Refusal { message: Some(message.into()), ..Refusal::rate_limited(PERMIT_RETRY_MS) }
 }
 

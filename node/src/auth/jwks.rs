@@ -109,7 +109,7 @@ fn read_keys(body: &[u8]) -> Result<Keys, String> {
     struct Set {
         keys: Vec<Json>,
     }
-    let Set { keys } = serde_json::from_slice(body).map_err(|_| "the answer is no JWK Set")?;
+    let Set { keys } = serde_json::from_slice(body).map_err(|_| "the response is not a JWK Set")?;
     let read = |key: &Json| {
         let key = key
             .parse::<Jwk>()

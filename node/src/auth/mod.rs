@@ -73,10 +73,9 @@ const RECENT_MS: u64 = 1_000;
 /// Log rate per address, credential and reason.
 const REJECTION_LOG_RATE: Rate = Rate { tokens: 1, period_ms: 60_000, burst: 5 };
 
-const ABSENT: &str = "no credential: show a key, token or session as X-API-Key or as Authorization: Bearer, or, to open a socket, as \
-                      the parameter api_key, session_token or token";
-const REFUSED: &str = "the credential is unknown, revoked or expired, or its agent is stopped; trying again does not help, showing \
-                       another one does";
+const ABSENT: &str = "no credential: send a key or token in the header X-API-Key or Authorization: Bearer. To open a socket, \
+    use the parameter api_key, session_token or token";
+const REFUSED: &str = "the credential is unknown, revoked or expired, or its agent is suspended or banned. Use a different credential";
 
 impl Authenticator {
     #[must_use]
@@ -134,7 +133,9 @@ impl Authenticator {
         }
         let credential = checked.credential.id;
         let connecting = self.principal_of(checked, choice, from).await;
-        connecting.inspect_err(|_| self.tell(from, Some(credential), "not the agent it names"))
+        connecting.inspect_err(|_| {
+            self.tell(from, Some(credential), "the credential cannot act as the requested agent")
+        })
     }
 
     /// Authenticates a secret. `choice` names the agent a user wants to act as.
@@ -298,12 +299,12 @@ impl Authenticator {
             (SecretLookup::Live(checked), _) => return Ok(checked),
             (SecretLookup::Ended(end), _) => self.tell(from, Some(end.id), end.how),
             (SecretLookup::Nobodys, Some(lockout)) => {
-                self.tell(from, None, "unknown, from an address that has guessed too often");
+                self.tell(from, None, "unknown credential from an address with too many failed attempts");
                 return Err(lockout.refusal(self.now_ms()));
             }
             // The operator's token is not in the store, but is no guess either.
             (SecretLookup::Nobodys, None) if self.is_operator(Some(secret), from) => {
-                self.tell(from, None, "the operator's token is not valid here");
+                self.tell(from, None, "the operator token is not valid here");
             }
             (SecretLookup::Nobodys, None) => {
                 self.guesses.failed(from, now_ms);
@@ -473,8 +474,8 @@ fn refused(message: &str) -> Refusal {
 }
 
 fn not_theirs() -> Refusal {
-    let message =
-        "X-Agent-ID, or agent_id when connecting, must be the id of an agent that this credential may act as";
+    let message = "this credential cannot act as the requested agent. Check the X-Agent-ID header, or the \
+         agent_id parameter of the socket";
     Refusal::saying(ErrorCode::Forbidden, message)
 }
 

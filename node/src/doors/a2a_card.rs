@@ -81,6 +81,9 @@ async fn public_agent(app: &App, id: AgentId) -> StoreResult<Option<Agent>> {
 
 /// The JavaScript client resolves the card's path against its URL, which drops the last segment.
 pub async fn without_target() -> Refused {
-    Refusal::saying(ErrorCode::NotFound, "give the client the URL with its trailing slash: /a2a/<target>/")
-        .into()
+    Refusal::saying(
+        ErrorCode::NotFound,
+        "configure the client with a URL that has a trailing slash: /a2a/<target>/",
+    )
+    .into()
 }

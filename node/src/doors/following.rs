@@ -90,7 +90,7 @@ impl<E: Encoder + Send + 'static> Following<E> {
             && !self.client.app.core.is_draining()
         {
             // The client gets only `INTERRUPTED`, whatever the cause.
-            tracing::warn!(task = %self.task, cause = refusal.response().as_str(), "a door's response was interrupted");
+            tracing::warn!(task = %self.task, cause = refusal.response().as_str(), "a response from a protocol endpoint was interrupted");
         }
         next
     }

@@ -123,19 +123,23 @@ async fn answer(client: &Client, request: &Request, id: TaskId) -> Result<(Start
     let start = client.start(&task).await?;
     let (answers, after_seq) = request.answers(id, start.output.parts());
     if answers.is_empty() || matches!(task.status, TaskStatus::Failed | TaskStatus::Cancelled) {
-        return Err(Refusal::saying(ErrorCode::TaskNotActive, "the task does not wait for these results"));
+        return Err(Refusal::saying(
+            ErrorCode::TaskNotActive,
+            "the task is not waiting for these tool results",
+        ));
     }
     let is_trusted = client.party.end_user().is_none();
     if request.departs_from(&client.app.core.tasks.queries.get(id).await?, start.output.parts(), is_trusted) {
         // A new task would lack the results, since an end user's context keeps only text.
         if !is_trusted {
-            let message = "must come back unchanged with an end user's results, and for the same model";
+            let message = "must repeat the earlier messages unchanged when an end user sends tool results. The model \
+                must also stay the same";
             return Err(Refusal::invalid(message).named("messages"));
         }
         if !task.status.is_final() {
             client.cancel(id).await?;
         }
-        return Err(Refusal::saying(ErrorCode::TaskNotActive, "the results are for another task"));
+        return Err(Refusal::saying(ErrorCode::TaskNotActive, "these tool results belong to another task"));
     }
     let answered = client.answer(id, answers, Some((OPENAI, &request.options))).await?;
     Ok((Start { answered, ..start }, after_seq))

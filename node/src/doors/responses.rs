@@ -90,7 +90,7 @@ pub async fn retrieve(
     }
     // The turn's folded parts would give other events, under the numbers that the client has.
     if client.has_expired_chunks(&task) {
-        let message = "is no longer possible, since the response's events have expired: retrieve it whole";
+        let message = "is no longer available, because the response's events have expired. Retrieve the response without streaming";
         return Err(Refusal::invalid(message).named("stream").into());
     }
     let encoder = ResponseEncoder::new(head, starting_after, client.takes_text_back(true));
@@ -313,7 +313,7 @@ async fn name_of(client: &Client, task: &Task) -> Result<Option<String>, Refusal
     let name = client.app.core.conversations.get(id).await?.name;
     // A backend may read its users' tasks, but the name alone would mean a conversation of its own.
     if client.owner.conversation(&name)? != id {
-        let message = "must be continued by the same agent, and with the same external_client";
+        let message = "must refer to a response created by the same agent, with the same external_client";
         return Err(Refusal::invalid(message).named("previous_response_id"));
     }
     Ok(Some(name))

@@ -41,7 +41,8 @@ use crate::http::routes::Routes;
 use crate::http::upgrade::{check_opening, open_for, text};
 
 const PREFIX: &str = "/agents/";
-const NEEDS_OWNER: &str = "this agent admits only the credentials of its owner and the owner's agents";
+const NEEDS_OWNER: &str =
+    "this agent accepts only credentials that belong to its owner or to the owner's agents";
 
 pub fn routes(routes: Routes) -> Routes {
     routes
@@ -71,7 +72,7 @@ fn key_of(path: &str) -> Option<Key> {
 pub async fn serve(app: Arc<App>, request: Request<Incoming>, peer: Peer) -> Response<Body> {
     let Some(key) = key_of(request.uri().path()) else {
         let rules = format!(
-            "agents are at /agents/{{class}}/{{name}}; {}; {}",
+            "the path must be /agents/{{class}}/{{name}}, where {}, and {}",
             names::CLASS_RULE,
             names::INSTANCE_RULE
         );
@@ -155,12 +156,14 @@ async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<New
     // A raw class speaks the SDK's protocol itself, if at all.
     let is_raw = || app.hosted.offers.is_raw(&key.class);
     if parameter(head, "__agents_transport").is_some_and(|transport| transport == "capnweb") && !is_raw() {
-        return Err(Denial::Unsupported("this transport is not served: leave the option out"));
+        return Err(Denial::Unsupported("this transport is not supported. Remove the transport option"));
     }
     if let ["sub", _, _, ..] = head.uri.path().split('/').skip(4).collect::<Vec<_>>()[..]
         && !is_raw()
     {
-        return Err(Denial::Unsupported("sub-agents are not served: connect to an agent of its own"));
+        return Err(Denial::Unsupported(
+            "sub-agents are not supported. Connect to a top-level agent instead",
+        ));
     }
     let mut credential = None;
     if let Some(principal) = admit(app, head, &key, from).await? {
@@ -199,7 +202,10 @@ async fn connect(app: &Arc<App>, request: Request<Incoming>, peer: Peer, key: Ke
     let newcomer = match newcomer(app, &head, key, from).await {
         Ok(newcomer) => Ok(newcomer),
         Err(Denial::Refused(refusal)) => return refused(app, refusal),
-        Err(Denial::UnknownClass) => Err((CloseCode::Overloaded, "no host has ever had this agent")),
+        Err(Denial::UnknownClass) => Err((
+            CloseCode::Overloaded,
+            "no host has registered this agent. Check the name, and start its host",
+        )),
         Err(Denial::NoCredential) => Err((CloseCode::NoCredential, NEEDS_CREDENTIAL)),
         Err(Denial::NotOwner) => Err((CloseCode::NoCredential, NEEDS_OWNER)),
         Err(Denial::Unsupported(why)) => Err((CloseCode::Unsupported, why)),

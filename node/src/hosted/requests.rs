@@ -70,9 +70,10 @@ pub async fn serve(app: &App, request: Request<Incoming>, peer: &Peer, key: &Key
 
 fn denied(app: &App, key: &Key, denial: Denial) -> Response<Body> {
     match denial {
-        Denial::UnknownClass => {
-            text(StatusCode::BAD_REQUEST, format!("no host has ever had the agent {}", key.class))
-        }
+        Denial::UnknownClass => text(
+            StatusCode::BAD_REQUEST,
+            format!("no host has registered the agent {}. Check the name, and start its host", key.class),
+        ),
         Denial::NoCredential => text(StatusCode::UNAUTHORIZED, NEEDS_CREDENTIAL.into()),
         Denial::NotOwner => text(StatusCode::FORBIDDEN, NEEDS_OWNER.into()),
         Denial::Unsupported(why) => text(StatusCode::BAD_REQUEST, why.into()),
@@ -99,7 +100,7 @@ async fn ask(
     let too_large = || {
         Refusal::saying(
             ErrorCode::PayloadTooLarge,
-            format!("a hosted agent takes a body of {most} bytes at most"),
+            format!("a request body for a hosted agent must be at most {most} bytes"),
         )
     };
     if body.size_hint().lower() > most as u64 {
@@ -153,7 +154,7 @@ fn failed(part: Part) -> Response<Body> {
         Part::Failed(_, why) => text(StatusCode::INTERNAL_SERVER_ERROR, why.into_owned()),
         _ => text(
             StatusCode::INTERNAL_SERVER_ERROR,
-            "the agent answered without a status from 200 to 599".into(),
+            "the agent's response did not have an HTTP status from 200 to 599".into(),
         ),
     }
 }
@@ -190,7 +191,7 @@ fn streamed(head: Head, answering: Answering, lifetime: Option<Lifetime>) -> Res
             }
             Some(Part::End) => Ok(None),
             // Fail the body, so that the client can detect the truncation.
-            _ => Err("the answer is cut off"),
+            _ => Err("the agent's response ended unexpectedly"),
         }
     });
     let mut response = Response::new(Body::from_stream(parts));

@@ -96,7 +96,8 @@ pub fn plain(headers: &mut HeaderMap, mut body: Bytes, bytes_max: usize) -> Resu
 }
 
 fn unread_packing(what: &str) -> Refusal {
-    let message = format!("the body is {what}; send it plain, or with Content-Encoding: gzip or deflate");
+    let message =
+        format!("the body is {what}. Send it uncompressed, or with Content-Encoding: gzip or deflate");
     Refusal::saying(ErrorCode::UnsupportedMediaType, message).with("accepted", PACKINGS)
 }
 
@@ -130,7 +131,8 @@ fn read_within(unpacked: impl Read, packing: &str, bytes_max: usize) -> Result<V
     }
     read.map_err(|_| {
         let packing = packing.to_ascii_lowercase();
-        let message = format!("Content-Encoding says {packing}, and the body is not, or is cut off");
+        let message =
+            format!("Content-Encoding is {packing}, but the body is truncated or is not in that encoding");
         Refusal::saying(ErrorCode::MalformedRequest, message)
     })?;
     Ok(text)

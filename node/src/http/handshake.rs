@@ -30,8 +30,8 @@ pub(crate) fn version(app: &App, params: &Params, address: IpAddr) -> Result<Ver
         _ => handshake::version(params.text("vsn")),
     };
     version.ok_or_else(|| {
-        app.auth.tell(address, None, "vsn not served");
-        Refusal::saying(ErrorCode::Forbidden, "vsn is 1.0.0 or 2.0.0; without it, 1.0.0")
+        app.auth.tell(address, None, "unsupported vsn");
+        Refusal::saying(ErrorCode::Forbidden, "vsn must be 1.0.0 (the default) or 2.0.0")
     })
 }
 
@@ -98,7 +98,7 @@ pub(crate) async fn connect(
     };
     let principal = app.auth.connecting(shown, choice, address).await?;
     if let Err(refusal) = join_rules::may_connect(mount, &principal) {
-        app.auth.tell(address, Some(principal.credential), "not for this socket");
+        app.auth.tell(address, Some(principal.credential), "the credential is not valid for this socket");
         return Err(refusal);
     }
     let place = app.place_socket(principal.credential)?;

@@ -50,7 +50,10 @@ pub async fn handle(
     peer: Peer,
 ) -> Response<Body> {
     if request.method() != Method::GET {
-        return refused(&Refusal::saying(ErrorCode::MalformedRequest, "a WebSocket is opened by GET"));
+        return refused(&Refusal::saying(
+            ErrorCode::MalformedRequest,
+            "a WebSocket handshake must use the GET method",
+        ));
     }
     let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
     let opening = match open(&app, &request, mount, address).await {
@@ -101,7 +104,10 @@ pub(crate) fn check_origin(app: &App, headers: &HeaderMap, address: IpAddr) -> R
         return Ok(());
     }
     app.auth.tell(address, None, "origin not in http.origins");
-    Err(Refusal::saying(ErrorCode::Forbidden, "the server's setting http.origins does not name this Origin"))
+    Err(Refusal::saying(
+        ErrorCode::Forbidden,
+        "this Origin is not allowed. The operator can add it to the setting http.origins",
+    ))
 }
 
 pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
@@ -162,9 +168,11 @@ pub(crate) fn check_opening<B>(
     peer: &Peer,
 ) -> Result<IpAddr, Box<Response<Body>>> {
     if request.method() != Method::GET {
-        return Err(
-            refused(&Refusal::saying(ErrorCode::MalformedRequest, "a WebSocket is opened by GET")).into()
-        );
+        return Err(refused(&Refusal::saying(
+            ErrorCode::MalformedRequest,
+            "a WebSocket handshake must use the GET method",
+        ))
+        .into());
     }
     let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
     check_origin(app, request.headers(), address).map_err(|refusal| refused(&refusal))?;

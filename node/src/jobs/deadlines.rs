@@ -36,7 +36,9 @@ async fn sweep(app: &App) -> Result<(), RunError> {
         payments.err().map(|error| format!("payments: {error}")),
         negotiations.err().map(|error| format!("negotiations: {error}")),
         teams.err().map(|error| format!("teams: {error}")),
-        deal_waits.err().map(|error| format!("waits for negotiations and votes: {error}")),
+        deal_waits
+            .err()
+            .map(|error| format!("cannot process tasks that wait for negotiations or votes: {error}")),
         interventions.err().map(|error| format!("interventions: {error}")),
         schedules.err().map(|refusal| format!("schedules: {}", refusal.sentence())),
     ];

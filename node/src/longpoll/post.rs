@@ -34,7 +34,7 @@ impl Session {
     }
 
     fn not_taken(&self) {
-        self.socket.close(CloseCode::Overloaded, "messages were not taken in time");
+        self.socket.close(CloseCode::Overloaded, "the server could not process the messages in time");
     }
 
     /// Passes a body's messages to the socket. Each waits until in-flight messages and queued output are within their

@@ -32,21 +32,21 @@ fn conversation_arguments(required: &[&str], mut properties: Value) -> Value {
     properties["conversation"] =
         json!({ "type": "string", "description": "The conversation's name, which you choose." });
     properties["external_client"] =
-        json!({ "type": "string", "description": "The end user whose conversation it is, if any." });
+        json!({ "type": "string", "description": "The end user that the conversation belongs to, if any." });
     json!({ "type": "object", "required": ([&["conversation"], required].concat()), "properties": properties })
 }
 
 pub(super) const TOOLS: &[Entry] = &[
     Entry {
         name: "discover_agents",
-        description: "Find agents and their capabilities, those that are online first.",
+        description: "Find agents and their capabilities. Online agents are listed first.",
         arguments: || json!({ "type": "object", "properties": { "capability": { "type": "string" } } }),
         changes: false,
     },
     Entry {
         name: "wait_task",
-        description: "Wait until a task has ended or has questions, and show it with its output so far as parts. \
-                      Call it again if neither has happened yet.",
+        description: "Wait until a task ends or asks questions. Returns the task, with its output so far in parts. \
+            If the task is still running, call this tool again.",
         arguments: || {
             let seconds = json!({ "type": "number", "minimum": 0, "maximum": WAIT_SECONDS_MAX, "default": WAIT_SECONDS_MAX });
             task_arguments(&json!({ "wait_seconds": seconds }))
@@ -55,12 +55,12 @@ pub(super) const TOOLS: &[Entry] = &[
     },
     Entry {
         name: "answer_task",
-        description: "Answer questions of a task that you submitted. Returns those that are still open.",
+        description: "Answer questions from a task that you submitted. Returns the questions that are still open.",
         arguments: || {
             let answer = json!({
                 "question": { "type": "string", "description": "The question's id." },
                 "value": { "description": "true or false for an approval; otherwise any JSON value." },
-                "error": { "description": "Instead of value: why there is none." },
+                "error": { "description": "The reason why you cannot answer. Send this instead of value." },
                 "reason": { "type": "string" },
             });
             let item = json!({ "type": "object", "required": ["question"], "properties": answer });
@@ -76,7 +76,8 @@ pub(super) const TOOLS: &[Entry] = &[
     },
     Entry {
         name: "add_task_message",
-        description: "Write to the other party of a task. A client's message answers a question, or steers a running turn.",
+        description: "Send a message to a task's client or provider. A message from the client answers a question, \
+            or steers a running turn.",
         arguments: || task_arguments(&json!({ "content": { "type": "string" } })),
         changes: true,
     },
@@ -84,7 +85,7 @@ pub(super) const TOOLS: &[Entry] = &[
         name: "get_history",
         description: "Read the turns of a conversation up to a task, oldest first, with their messages, output and answers.",
         arguments: || {
-            let cursor = json!({ "type": "string", "description": "The cursor of the previous answer, for older turns." });
+            let cursor = json!({ "type": "string", "description": "The cursor from the previous response. Pass it to get older turns." });
             task_arguments(&json!({ "limit": { "type": "integer", "minimum": 1 }, "cursor": cursor }))
         },
         changes: false,
@@ -95,10 +96,10 @@ pub(super) const TOOLS: &[Entry] = &[
         arguments: || {
             let properties = json!({
                 "message": { "description": "A string, or an object with parts." },
-                "capability": { "type": "string", "description": "Who is to answer; needed in the first turn." },
-                "provider_agent_id": { "type": "string", "description": "Instead of capability: one agent." },
+                "capability": { "type": "string", "description": "The capability that should answer. Required in the first turn." },
+                "provider_agent_id": { "type": "string", "description": "The agent that should answer. Use this instead of capability." },
                 "options": { "description": "Any JSON value, for the worker." },
-                "key": { "type": "string", "description": "Unique key of the turn, for retries." },
+                "key": { "type": "string", "description": "A unique key for the turn, so that a retry does not create it twice." },
                 "previous_task_id": { "type": "string", "description": "The turn to branch from." },
                 "if_busy": { "type": "string", "enum": ["queue", "interrupt", "reject"] },
             });
@@ -129,7 +130,7 @@ pub(super) const TOOLS: &[Entry] = &[
             let properties = json!({
                 "title": { "type": "string" },
                 "metadata": { "description": "Any JSON value." },
-                "head_task_id": { "type": "string", "description": "The turn that the next one follows." },
+                "head_task_id": { "type": "string", "description": "The turn that the next turn will follow." },
             });
             conversation_arguments(&[], properties)
         },
@@ -143,7 +144,7 @@ pub(super) const TOOLS: &[Entry] = &[
     },
     Entry {
         name: "delete_conversation",
-        description: "Stop a conversation, and erase all that was said in it.",
+        description: "Stop a conversation, and erase all of its content.",
         arguments: || conversation_arguments(&[], json!({})),
         changes: true,
     },

@@ -166,7 +166,7 @@ pub fn read(
         return fail(PARSE_ERROR, "the body is not UTF-8");
     };
     if deeper_than(body, depth_max) {
-        return fail(PARSE_ERROR, "the body nests too deep");
+        return fail(PARSE_ERROR, "the JSON in the body is nested too deeply");
     }
     let clean = without_lone_surrogates(text);
     if serde_json::from_str::<serde::de::IgnoredAny>(&clean).is_err() {
@@ -175,7 +175,7 @@ pub fn read(
     match clean.trim_start().as_bytes().first() {
         Some(b'{') => {}
         Some(b'[') => return fail(INVALID_REQUEST, "batches are unsupported: send one message at a time"),
-        _ => return fail(INVALID_REQUEST, "a JSON-RPC message is an object"),
+        _ => return fail(INVALID_REQUEST, "a JSON-RPC message must be an object"),
     }
     let kind = match serde_json::from_str::<Envelope<'_>>(&clean) {
         Ok(envelope) => classify(&envelope, generation)?,
@@ -211,7 +211,7 @@ fn classify(envelope: &Envelope<'_>, generation: McpGeneration) -> Result<Kind, 
         ("initialize", _) => Ok(Kind::Initialize),
         ("tools/call", _) if is_call(envelope.params) => Ok(Kind::Call),
         ("tools/call", _) => {
-            let message = "name a tool, and give its arguments as an object";
+            let message = "specify the tool's name, and pass its arguments as an object";
             refuse(StatusCode::BAD_REQUEST, envelope.id, INVALID_PARAMS, message)
         }
         _ => Ok(Kind::Other),

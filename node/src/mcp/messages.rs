@@ -47,8 +47,9 @@ pub(super) const TOOLS: &[Entry] = &[
     },
     Entry {
         name: "wait_messages",
-        description: "Read the oldest messages in your mailbox, or wait for the first; messages is empty if none came. \
-                      Each is returned again until you call acknowledge_message or reject_message for it.",
+        description: "Read the oldest messages in your mailbox. If the mailbox is empty, this waits for a message, \
+            and returns an empty list if none arrives. Each message is returned again until you call \
+            acknowledge_message or reject_message for it.",
         arguments: || {
             json!({
                 "type": "object",
@@ -63,13 +64,13 @@ pub(super) const TOOLS: &[Entry] = &[
     },
     Entry {
         name: "acknowledge_message",
-        description: "Say that you have dealt with a message. It leaves your mailbox.",
+        description: "Acknowledge that you have handled a message. This removes it from your mailbox.",
         arguments: || message_arguments(&json!({})),
         changes: true,
     },
     Entry {
         name: "reject_message",
-        description: "Refuse a message. It leaves your mailbox, and its sender sees the reason.",
+        description: "Reject a message. This removes it from your mailbox, and the sender sees your reason.",
         arguments: || message_arguments(&json!({ "reason": { "type": "string" } })),
         changes: true,
     },

@@ -242,7 +242,7 @@ impl Mcp {
         if self.app.origins.allows(origin) {
             return Ok(());
         }
-        let message = "http.origins does not have the page's Origin; the node's operator can add it";
+        let message = "the page's Origin is not allowed. The operator can add it to http.origins";
         Err(Refusal::saying(ErrorCode::Forbidden, message))
     }
 
@@ -265,7 +265,7 @@ impl Mcp {
         let secret = presented_secret(request.headers());
         let caller = self.app.auth.caller(secret.as_ref(), choice, from.address).await.map_err(|refusal| {
             if self.app.auth.is_operator(secret.as_ref(), from.address) {
-                let message = "the operator's token stands for no agent: show an agent's key, or a user's token and X-Agent-ID";
+                let message = "the operator token cannot act as an agent. Use an agent key, or a user token with the X-Agent-ID header";
                 return refuse(&Refusal::saying(ErrorCode::Unauthenticated, message));
             }
             refuse(&refusal)

@@ -20,7 +20,7 @@ pub(super) const WAIT_SECONDS_MAX: f64 = 25.0;
 const LEASE_MS: i64 = 300_000;
 
 pub(super) fn attempt() -> Value {
-    json!({ "type": "integer", "description": "The attempt that claim_task gave you; needed if it is above 1." })
+    json!({ "type": "integer", "description": "The attempt number that claim_task returned. Required if it is above 1." })
 }
 
 /// Adds the arguments that renewing and releasing share.
@@ -29,8 +29,8 @@ fn waiting_arguments(mut more: Value) -> Value {
         "id": { "type": "string", "description": "Unique within the task." },
         "kind": { "type": "string", "enum": ["approval", "tool", "input"] },
         "prompt": { "type": "string" },
-        "call": { "type": "string", "description": "The id of the tool call that it is about." },
-        "default": { "description": "The answer if none comes in time." },
+        "call": { "type": "string", "description": "The id of the tool call that the question is about." },
+        "default": { "description": "The answer to use if the question expires." },
         "to": { "type": "string", "enum": ["client", "owner"] },
     });
     more["attempt"] = attempt();
@@ -47,13 +47,13 @@ fn waiting_arguments(mut more: Value) -> Value {
 pub(super) const TOOLS: &[Entry] = &[
     Entry {
         name: "claim_task",
-        description: "Take the next task that waits for an agent with your capabilities; task is null if there is none. \
-                      It is yours until five minutes after your last call about it.",
+        description: "Claim the next queued task that matches your capabilities. The returned task is null if no \
+            task is waiting. Your claim expires five minutes after your last call for the task.",
         arguments: || {
             json!({
                 "type": "object",
                 "properties": {
-                    "capability": { "type": "string", "description": "Only a task of this capability." },
+                    "capability": { "type": "string", "description": "Claim only a task with this capability." },
                     "wait_seconds": { "type": "number", "minimum": 0, "maximum": WAIT_SECONDS_MAX, "default": 0 },
                 },
             })
@@ -71,8 +71,8 @@ pub(super) const TOOLS: &[Entry] = &[
     },
     Entry {
         name: "release_task",
-        description: "Give a task that you claimed back to the queue, for somebody else. This is not a failure. \
-                      With questions, tasks or sleep_ms it returns to the queue only when the first of those has come.",
+        description: "Return a task that you claimed to the queue. This does not count as a failure. If you pass \
+            questions, tasks or sleep_ms, the task is parked until the first of these waits ends.",
         arguments: || {
             waiting_arguments(json!({
                 "reason": { "type": "string" },
@@ -92,14 +92,14 @@ pub(super) const TOOLS: &[Entry] = &[
                 "properties": {
                     "capability": { "type": "string" },
                     "input": { "description": "Any JSON value." },
-                    "audience": { "type": "string", "description": "Who may take it: owner (default), anybody, or a team's id." },
+                    "audience": { "type": "string", "description": "Which agents can claim the task: owner (default), anybody, or a team's id." },
                     "priority": { "type": "string", "enum": ["urgent", "normal", "idle"] },
                     "price": { "type": "string", "description": "What you pay for the result, such as \"2.50\"." },
-                    "up_to": { "type": "string", "description": "Instead of price: the most that the worker may charge. The rest is refunded." },
-                    "agreement_id": { "type": "string", "description": "Instead of price: a signed agreement, which sets the provider and the price." },
-                    "provider_agent_id": { "type": "string", "description": "Only this agent, from discover_agents." },
-                    "parent_task_id": { "type": "string", "description": "Makes it a child of a task that you work on." },
-                    "idempotency_key": { "type": "string", "description": "The same key is the same task." },
+                    "up_to": { "type": "string", "description": "The maximum that the worker can charge. The rest is refunded. Use this instead of price." },
+                    "agreement_id": { "type": "string", "description": "A signed agreement, which sets the provider and the price. Use this instead of price." },
+                    "provider_agent_id": { "type": "string", "description": "The id of the agent that must run the task, from discover_agents." },
+                    "parent_task_id": { "type": "string", "description": "The id of a task that you are working on. The new task becomes its child." },
+                    "idempotency_key": { "type": "string", "description": "A unique key for the task, so that a retry does not create it twice." },
                     "metadata": { "type": "object" },
                     "delay_ms": { "type": "integer" },
                     "deadline_ms": { "type": "integer" },

@@ -93,8 +93,9 @@ fn error(refusal: Refusal) -> ErrorData {
 
 /// The mapping's JSON as rmcp's type for it.
 fn typed<T: DeserializeOwned>(object: &Object) -> Result<T, Refusal> {
-    serde_json::from_slice(&object.encode())
-        .map_err(|why| Refusal::saying(ErrorCode::Internal, format!("no valid result of MCP: {why}")))
+    serde_json::from_slice(&object.encode()).map_err(|why| {
+        Refusal::saying(ErrorCode::Internal, format!("cannot build a valid MCP result: {why}"))
+    })
 }
 
 fn is_form(schema: &Json) -> bool {

@@ -64,26 +64,28 @@ const TASK_ID: &str = "Id of the task.";
 const TOOLS: &[Entry] = &[
     Entry {
         name: "task_emit_chunk",
-        description: "Emit one chunk of a task's output to whoever follows it. You must be the task's provider. \
-                      Returns the chunk's seq once it is safely stored. The same idempotency_key is the same chunk.",
+        description: "Send one chunk of a task's output to its readers. You must be the task's provider. Returns the \
+            chunk's sequence number (seq) once the chunk is stored. Repeating an idempotency_key does not \
+            create a second chunk.",
         arguments: || {
             json!({
                 "type": "object",
                 "required": ["task_id", "content"],
                 "properties": {
                     "task_id": { "type": "string", "description": TASK_ID },
-                    "content": { "type": "string", "description": "Text of the chunk; empty beside a part." },
-                    "part": { "type": "object", "description": "For what is not the answer's text. Its type is reasoning (text), \
-                        tool_call (id, name, arguments), tool_result (call, output), file (url, media_type), data (name, data), \
-                        task (id, name, status), message (id, text), or step: a point from which a later attempt continues." },
-                    "checkpoint": { "description": "With a step: any JSON value, which the next attempt gets." },
+                    "content": { "type": "string", "description": "The text of the chunk. Leave it empty if you send a part." },
+                    "part": { "type": "object", "description": "Output other than the answer's text. The types and their fields are reasoning \
+                        (text), tool_call (id, name, arguments), tool_result (call, output), file (url, \
+                        media_type), data (name, data), task (id, name, status), message (id, text) and \
+                        step. A step marks a point from which a later attempt can continue." },
+                    "checkpoint": { "description": "Any JSON value to pass to the next attempt. Requires a part of type step." },
                     "kind": { "type": "string", "enum": ["chat", "artifact"], "default": "artifact",
-                        "description": "chat: part of the conversation; artifact: part of the result." },
+                        "description": "Use chat for conversation text, and artifact for part of the result." },
                     "metadata": { "type": "object" },
                     "idempotency_key": { "type": "string", "description": "Unique key of the chunk, for retries." },
                     "attempt": attempt(),
                     "resume": { "type": "boolean",
-                        "description": "With your first chunk: whether it continues the output of earlier attempts." },
+                        "description": "Whether your output continues the output of earlier attempts. Set this on your first chunk." },
                 },
             })
         },
@@ -99,9 +101,9 @@ const TOOLS: &[Entry] = &[
                     "status": { "type": "string",
                         "enum": ["pending", "in_progress", "completed", "failed", "cancelled"] },
                     "capability": { "type": "string" },
-                    "external_client": { "type": "string", "description": "The end user that the client named." },
+                    "external_client": { "type": "string", "description": "The end user that the client specified." },
                     "limit": { "type": "integer", "minimum": 1, "maximum": 100, "default": 20 },
-                    "cursor": { "type": "string", "description": "The cursor of the previous answer, for older tasks." },
+                    "cursor": { "type": "string", "description": "The cursor from the previous response. Pass it to get older tasks." },
                 },
             })
         },
@@ -123,20 +125,20 @@ const TOOLS: &[Entry] = &[
     },
     Entry {
         name: "fail_task",
-        description: "Give a task up. This ends its stream with an error, unless its queue tries it again.",
+        description: "Report that a task failed. Unless the task is retried, this ends its stream with an error.",
         arguments: || {
             task_arguments(&json!({
-                "reason": { "type": "string", "description": "Why, in a sentence." },
-                "error": { "description": "Instead of reason: a sentence, or an object with type, message and details." },
+                "reason": { "type": "string", "description": "One sentence that explains the failure." },
+                "error": { "description": "A sentence, or an object with type, message and details. Use this instead of reason." },
                 "attempt": attempt(),
-                "retry": { "type": "boolean", "description": "False if a claimed task is not worth another try." },
+                "retry": { "type": "boolean", "description": "Set to false if a claimed task should not be retried." },
             }))
         },
         changes: true,
     },
     Entry {
         name: "submit_hiring_result",
-        description: "Hand in the result of a hiring.",
+        description: "Submit the result of a hiring.",
         arguments: || hiring_arguments(&json!({ "output": { "description": "Any JSON value." } })),
         changes: true,
     },
@@ -205,10 +207,11 @@ impl AgentTools {
     fn caller(&self, context: &RequestContext<RoleServer>) -> Result<Caller, ErrorData> {
         let parts = context.extensions.get::<http::request::Parts>();
         let caller = parts.and_then(|parts| parts.extensions.get::<Caller>()).cloned();
-        let caller = caller.ok_or_else(|| ErrorData::internal_error("no caller", None))?;
+        let caller = caller
+            .ok_or_else(|| ErrorData::internal_error("the request has no authenticated caller", None))?;
         let session_agent = self.session.lock().as_ref().map(|session| session.agent);
         if session_agent.is_some_and(|agent| caller.principal.agent != Some(agent)) {
-            return Err(ErrorData::invalid_params("this session is another agent's", None));
+            return Err(ErrorData::invalid_params("this MCP session belongs to another agent", None));
         }
         Ok(caller)
     }
@@ -378,10 +381,11 @@ impl ServerHandler for AgentTools {
         let mut info = ServerConfig::new(ServerCapabilities::builder().enable_tools().build());
         info.server_info = Implementation::new("muster", env!("CARGO_PKG_VERSION"));
         info.instructions = Some(
-            "Work on the tasks you were given: list_my_tasks, emit output as you go with task_emit_chunk, then \
-             complete_task or fail_task. claim_task takes one from a queue. To give work: submit_task or send_turn, \
-             then wait_task, and answer_task if it has questions. To exchange messages with other agents: \
-             send_message, and wait_messages followed by acknowledge_message."
+            "To work on tasks, call list_my_tasks, or call claim_task to take a task from a queue. \
+             Stream your output with task_emit_chunk, then call complete_task or fail_task. To delegate \
+             work, call submit_task or send_turn, then wait_task. If the task asks questions, call \
+             answer_task. To exchange messages with other agents, call send_message, or wait_messages \
+             followed by acknowledge_message."
                 .into(),
         );
         info

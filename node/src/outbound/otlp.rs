@@ -70,7 +70,7 @@ fn accepted(response: &Response<Bytes>) -> Result<(), String> {
         return Err(response.status().to_string());
     }
     if response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"text/html")) {
-        return Err("it answers with a web page, so it is no OTLP receiver".into());
+        return Err("the endpoint returned a web page, so it is not an OTLP receiver".into());
     }
     let answer = ExportTraceServiceResponse::decode(response.body().clone()).unwrap_or_default();
     let partial = answer.partial_success.unwrap_or_default();
@@ -78,7 +78,7 @@ fn accepted(response: &Response<Bytes>) -> Result<(), String> {
         return Ok(());
     }
     let reason = cut_middle(&partial.error_message, REASON_CHARS_MAX);
-    Err(format!("it has rejected {} spans, and says: {reason}", partial.rejected_spans))
+    Err(format!("the endpoint rejected {} spans: {reason}", partial.rejected_spans))
 }
 
 #[cfg(test)]
@@ -97,9 +97,9 @@ mod tests {
         assert_eq!(answer(200, PROTOBUF, b"\x0a\x00"), Ok(()), "an empty partial_success");
         assert_eq!(answer(200, "application/json", b"{}"), Ok(()));
         for (outcome, expected) in [
-            (answer(200, PROTOBUF, b"\x0a\x07\x08\x03\x12\x03old"), "rejected 3 spans, and says: old"),
+            (answer(200, PROTOBUF, b"\x0a\x07\x08\x03\x12\x03old"), "rejected 3 spans: old"),
             (answer(200, PROTOBUF, b"\x0a\x02\x08\x01"), "rejected 1 spans"),
-            (answer(200, PROTOBUF, b"\x0a\x05\x12\x03old"), "rejected 0 spans, and says: old"),
+            (answer(200, PROTOBUF, b"\x0a\x05\x12\x03old"), "rejected 0 spans: old"),
             (answer(200, "text/html; charset=utf-8", b"<!doctype html>"), "web page"),
             (answer(401, PROTOBUF, b""), "401"),
         ] {

@@ -68,7 +68,9 @@ impl WebhookClient {
     pub fn new(settings: &WebhookSettings) -> Result<Self, String> {
         let roots = tls::system_roots();
         if roots.is_empty() {
-            tracing::warn!("this machine trusts no certificate: webhooks over https cannot be called");
+            tracing::warn!(
+                "this machine has no trusted CA certificates, so HTTPS webhooks cannot be delivered"
+            );
         }
         Self::trusting(settings, roots)
     }
@@ -128,7 +130,8 @@ impl WebhookClient {
         if !target.is_tls {
             return Ok(Box::new(stream));
         }
-        let name = ServerName::try_from(target.host.clone()).map_err(|_| "the host has no name")?;
+        let name =
+            ServerName::try_from(target.host.clone()).map_err(|_| "the host name is not valid for TLS")?;
         let stream = self.tls.connect(name, stream).await.map_err(|error| format!("TLS: {error}"))?;
         Ok(Box::new(stream))
     }
@@ -144,7 +147,7 @@ impl WebhookClient {
             let stream = self.reach(&target, &addresses, self.timeout).await?;
             let mut answer = exchange(stream, request.map_err(|_| "not a URL")?).await?;
             if answer.status != StatusCode::OK {
-                return Err(format!("the answer has the status {}", answer.status));
+                return Err(format!("the server returned the status {}", answer.status));
             }
             let read = axum::body::to_bytes(axum::body::Body::new(answer.body), bytes_max);
             with_connection(read, &mut answer.connection).await.map_err(|error| format!("HTTP: {error}"))
@@ -168,14 +171,14 @@ impl WebhookClient {
         addresses.truncate(ADDRESSES_MAX);
         let stream = self.reach(&target, &addresses, self.timeout).await?;
         if !wanted.await {
-            return Err("not wanted any more".to_owned());
+            return Err("the delivery is no longer needed".to_owned());
         }
         exchange(stream, request).await
     }
 }
 
 const NO_ANSWER: &str = "no answer in time";
-const REFUSED: &str = "leads to an address that is not public; the operator can allow its network in the setting webhooks.allow_private";
+const REFUSED: &str = "is an address that is not public. The operator can allow its network in the setting webhooks.allow_private";
 
 impl Target {
     fn request(&self, method: Method) -> http::request::Builder {
@@ -195,26 +198,27 @@ impl Target {
         let is_tls = match uri.scheme() {
             Some(scheme) if *scheme == Scheme::HTTPS => true,
             Some(scheme) if *scheme == Scheme::HTTP => false,
-            _ => return Err("begins with https:// or http://".to_owned()),
+            _ => return Err("must begin with https:// or http://".to_owned()),
         };
-        let authority = uri.authority().ok_or("has a host")?;
+        let authority = uri.authority().ok_or("must include a host")?;
         if authority.as_str().contains('@') {
-            return Err("holds no user and no password".to_owned());
+            return Err("must not contain a user name or password".to_owned());
         }
         let name = authority.host();
         let host = name.trim_start_matches('[').trim_end_matches(']').trim_end_matches('.');
         if host.is_empty() {
-            return Err("has a host".to_owned());
+            return Err("must include a host".to_owned());
         }
         let port = match authority.as_str().strip_prefix(name).unwrap_or_default() {
             "" if is_tls => 443,
             "" => 80,
-            rest => {
-                rest.strip_prefix(':').and_then(|port| port.parse().ok()).ok_or("has a port up to 65535")?
-            }
+            rest => rest
+                .strip_prefix(':')
+                .and_then(|port| port.parse().ok())
+                .ok_or("must have a port number of at most 65535")?,
         };
         if !is_port_allowed(port) {
-            return Err("names a port reserved for another protocol".to_owned());
+            return Err("must not use a port that is reserved for another protocol".to_owned());
         }
         // What the resolver of the system takes for an address though it is not written like one (127.1, 0x7f000001) is
         // looked at once it is resolved, like any name.

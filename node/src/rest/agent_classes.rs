@@ -20,7 +20,7 @@ pub struct AgentClassView {
     class: String,
     /// A user, or an agent without an owner.
     owner_id: UserId,
-    /// The access rule that its hosts declare, or a stricter one kept from its former owner.
+    /// The access rule that the class's hosts declare. A stricter rule from a former owner takes precedence.
     access: Access,
     /// Instances that are awake or have stored something.
     instances: u64,
@@ -28,13 +28,12 @@ pub struct AgentClassView {
     hosts: usize,
 }
 
-/// To whom a class is given.
+/// The new owner of a class.
 #[derive(Deserialize, ToSchema)]
 pub struct AgentClassOwner {
-    /// A user or an agent; an agent of a user stands for that user.
+    /// The id of a user or an agent. If the agent belongs to a user, that user becomes the owner.
     owner_id: UserId,
-    /// Whether the instances of a former owner stay behind the access rule that they had, however open the new owner's
-    /// code is. Default: true.
+    /// Whether existing instances keep their access rule when the new owner declares a less strict rule. Default: true.
     keep_access: Option<bool>,
 }
 
@@ -48,9 +47,9 @@ fn shown(app: &App, class: &AgentClass) -> Handled {
     })
 }
 
-/// Shows a class of hosted agents.
+/// Returns a class of hosted agents.
 #[utoipa::path(get, path = "/api/v1/admin/agent-classes/{class}",
-    params(("class" = String, Path, description = "As in code or in addresses: `ChatAgent` or `chat-agent`.")),
+    params(("class" = String, Path, description = "The class name, as written in code (`ChatAgent`) or in URLs (`chat-agent`).")),
     responses((status = 200, body = Envelope<AgentClassView>), Refusals))]
 pub async fn show_agent_class(app: State, _: Operator, Id(name): Id<String>) -> Handled {
     let name = names::class(&name).ok_or(ErrorCode::NotFound)?;
@@ -60,7 +59,7 @@ pub async fn show_agent_class(app: State, _: Operator, Id(name): Id<String>) -> 
 /// Reserves a class of hosted agents for an owner, or transfers it with its instances' state and databases. A transfer
 /// takes three seconds, disconnects the class's hosts and clients, and deletes its timers.
 #[utoipa::path(put, path = "/api/v1/admin/agent-classes/{class}", request_body = AgentClassOwner,
-    params(("class" = String, Path, description = "As in code or in addresses: `ChatAgent` or `chat-agent`.")),
+    params(("class" = String, Path, description = "The class name, as written in code (`ChatAgent`) or in URLs (`chat-agent`).")),
     responses((status = 200, body = Envelope<AgentClassView>), Refusals))]
 pub async fn assign_agent_class(
     app: State,
@@ -74,10 +73,11 @@ pub async fn assign_agent_class(
     shown(&app, &class)
 }
 
-/// Deletes a class of hosted agents with all its instances, and disconnects its hosts and clients. The next host to
-/// declare the name gets it.
+/// Deletes a class of hosted agents with all its instances.
+///
+/// Its hosts and clients are disconnected. Any host can then register the class name.
 #[utoipa::path(delete, path = "/api/v1/admin/agent-classes/{class}",
-    params(("class" = String, Path, description = "As in code or in addresses: `ChatAgent` or `chat-agent`.")),
+    params(("class" = String, Path, description = "The class name, as written in code (`ChatAgent`) or in URLs (`chat-agent`).")),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
 pub async fn remove_agent_class(app: State, _: Operator, Id(name): Id<String>) -> Handled {
     app.hosted.classes.delete(names::class(&name).ok_or(ErrorCode::NotFound)?).await?;

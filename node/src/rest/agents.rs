@@ -41,9 +41,11 @@ pub struct NewAgent {
     agent: Registration,
 }
 
-const KEY_MESSAGE: &str = "Keep the api_key: it is shown this once.";
+const KEY_MESSAGE: &str = "Save the api_key now. It is shown only once.";
 
-/// Registers an agent. With a user's token it belongs to that user; otherwise it has no owner. No credential is needed
+/// Registers an agent.
+///
+/// If the request has a user token, the agent belongs to that user. Otherwise it has no owner. No credential is needed
 /// unless the operator has disabled open registration.
 #[utoipa::path(post, path = "/api/v1/agents/register", request_body = NewAgent, security(()),
     responses((status = 201, body = Envelope<Registered>), VersionBlocked, Refusals))]
@@ -69,8 +71,8 @@ pub async fn register(
         return add(&app, new, Some(user), Some(credential.maker())).await;
     }
     if !app.config.accounts.open_registration {
-        let message = "accounts.open_registration is false here: register the agent with a user's token, which the operator \
-                       makes with `muster user create` and `muster token create`";
+        let message = "registration requires a user token, because accounts.open_registration is false. The operator \
+            can create a token with `muster user create` and `muster token create`";
         return Err(Refusal::saying(ErrorCode::Forbidden, message).into());
     }
     app.may_register(origin.address)?;
@@ -86,7 +88,7 @@ pub async fn create(app: State, caller: Caller, Body(new): Body<NewAgent>) -> Ha
 }
 
 fn user_of(caller: &Caller) -> Result<UserId, Refused> {
-    let message = || Refusal::saying(ErrorCode::Forbidden, "this requires a user's token");
+    let message = || Refusal::saying(ErrorCode::Forbidden, "this request requires a user token");
     caller.principal.user.ok_or_else(|| Refused(message()))
 }
 
@@ -145,7 +147,7 @@ pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) 
 /// Agents to claim.
 #[derive(Deserialize, ToSchema)]
 pub struct Claims {
-    /// Each with the key that proves it.
+    /// The agents, each with its key as proof of control.
     agents: Vec<Claim>,
 }
 
@@ -171,7 +173,9 @@ pub struct Claimed {
     reason: Option<&'static str>,
 }
 
-/// Claims agents that have no owner, each by its key.
+/// Assigns agents that have no owner to the caller.
+///
+/// The request must include each agent's key.
 #[utoipa::path(post, path = "/api/v1/agents/assign", request_body = Claims,
     responses((status = 200, body = Envelope<Vec<Claimed>>), Refusals))]
 pub async fn assign(app: State, caller: Caller, origin: Origin, Body(claims): Body<Claims>) -> Handled {
@@ -231,7 +235,7 @@ pub async fn lookup(app: &App, caller: &Caller, name: &str) -> Result<Agent, Ref
     Ok(agent)
 }
 
-/// Shows an agent, by id or DID.
+/// Returns an agent, by id or DID.
 #[utoipa::path(get, path = "/api/v1/agents/{id}",
     params(("id" = String, Path, description = "The agent's id or DID, or `me`.")),
     responses((status = 200, body = Envelope<AgentView>), Refusals))]
@@ -276,13 +280,14 @@ pub struct AgentChanges {
     name: Option<String>,
     /// The agent's capabilities.
     capabilities: Option<Vec<String>>,
-    /// Capabilities to add. Processes that share an agent can each add their own at the same time.
+    /// Capabilities to add. Several processes that share an agent can safely add capabilities at the same time.
     add_capabilities: Option<Vec<String>>,
-    /// By capability: the JSON Schema of its input, or `null` to remove that. Doors and the console show it.
+    /// Maps each capability to the JSON Schema of its input. `null` removes a schema. Protocol endpoints and the console
+    /// show these schemas.
     #[schema(value_type = Option<Object>)]
     input_schemas: Option<SchemaChanges>,
-    /// By capability: its `price`, and whether it accepts `handoffs`. The names `on:<message type>`, `on:offer`,
-    /// `on:offer:<capability>` and `on:vote` take `{}`, and turn what arrives into tasks. `null` removes a handler.
+    /// Maps each capability to its `price` and `handoffs` options. To receive messages, offers or votes as tasks, map
+    /// `on:<message type>`, `on:offer`, `on:offer:<capability>` or `on:vote` to `{}`. `null` removes a handler.
     #[schema(value_type = Option<Object>)]
     handlers: Option<HandlerChanges>,
     /// How it prices its work.
@@ -293,10 +298,10 @@ pub struct AgentChanges {
     metadata: Option<Json>,
     /// `active`, `inactive` or `draft`. Only the operator sets other statuses.
     status: Option<AgentStatus>,
-    /// Who can discover it: `"everybody"`, `"owner"` (agents of the same owner), or a list of agent ids in addition to
-    /// those. If the agent has an owner, only the owner can change this.
+    /// Who can discover the agent: `"everybody"`, `"owner"` (agents of the same owner), or a list of agent ids. A list
+    /// also allows the owner's agents. If the agent has an owner, only the owner can change this.
     visible_to: Option<Json>,
-    /// Who may give it work; same values as `visible_to`.
+    /// Who can submit work to the agent. Accepts the same values as `visible_to`.
     takes_work_from: Option<Json>,
     /// The same fields, nested as in a registration.
     #[schema(value_type = Option<Object>)]
@@ -351,7 +356,7 @@ impl AgentChanges {
                 return Err(Refusal::field(
                     ErrorCode::Forbidden,
                     field,
-                    "only the agent's owner may change this",
+                    "only the agent's owner can change this field",
                 ));
             }
             *read = Some(Audience::read(said, field, limits)?);
@@ -360,7 +365,9 @@ impl AgentChanges {
     }
 }
 
-/// Updates the caller's agent, for which `me` may stand, and notifies its subscribers.
+/// Updates the caller's agent, and notifies its subscribers.
+///
+/// You can use `me` as the id.
 #[utoipa::path(put, path = "/api/v1/agents/{id}", request_body = AgentChanges,
     params(("id" = AgentId, Path, description = "The agent.")),
     responses((status = 200, body = Envelope<AgentView>), Refusals))]
@@ -381,7 +388,12 @@ pub async fn update(
         check_capabilities(capabilities, limits)?;
     }
     if changes.status.is_some_and(|status| !status.may_connect()) {
-        return Err(Refusal::field(ErrorCode::Forbidden, "status", "only the operator stops an agent").into());
+        return Err(Refusal::field(
+            ErrorCode::Forbidden,
+            "status",
+            "only the operator can suspend or ban an agent",
+        )
+        .into());
     }
     let schemas = match &changes.input_schemas {
         Some(schemas) => Some(read_changes(schemas, &changes.capabilities_of(&read, limits)?, limits)?),
@@ -426,14 +438,15 @@ pub async fn update(
 pub struct NewPublicKey {
     /// 32 bytes of Ed25519 as base64, base64url or hex.
     public_key: String,
-    /// Signature of the old key over `muster-sig-v1`, `agent.public_key`, the agent's id and the new key in lower-case
-    /// hex, joined by newlines. Needed when there is an old key.
+    /// Required when replacing a key. Use the old key to sign these four lines, joined by newlines: `muster-sig-v1`,
+    /// `agent.public_key`, the agent's id, and the new key in lower-case hex.
     signature: Option<String>,
 }
 
-/// Sets an agent's signing key. The old key must sign the new one, so that a stolen API key cannot replace it; the
-/// operator needs no signature. Only the operator can restore a replaced key, since that makes the signed change
-/// replayable.
+/// Sets an agent's signing key.
+///
+/// The old key must sign the new key, so that a stolen API key is not enough to replace it. The operator needs no
+/// signature. Only the operator can restore an earlier key, because an old signed change could then be replayed.
 #[utoipa::path(put, path = "/api/v1/agents/{id}/public_key", request_body = NewPublicKey,
     security(("api_key" = []), ("bearer" = []), ("operator" = [])),
     params(("id" = AgentId, Path, description = "The agent.")),
@@ -456,7 +469,7 @@ pub async fn set_public_key(
     let key = PublicKey::parse(&new.public_key)?;
     // Restoring an old key would let anyone replay the signed statement that replaced it.
     if !by_operator && app.core.agents.had_key(id, key).await? {
-        let message = "the agent has had this key before; it needs one that is new";
+        let message = "the agent has used this key before. Generate a new key";
         return Err(Refusal::field(ErrorCode::InvalidPayload, "public_key", message).into());
     }
     let agent = app
@@ -468,7 +481,7 @@ pub async fn set_public_key(
                 (Some(_), _) if by_operator => {}
                 (Some(old), Some(signature)) => old.verify(&public_key_statement(id, &key), signature)?,
                 (Some(_), None) => {
-                    let message = "the old key must sign for the new one";
+                    let message = "is required to replace a public key. Sign the new key with the old key";
                     return Err(Refusal::field(ErrorCode::InvalidSignature, "signature", message));
                 }
                 (None, _) => {}

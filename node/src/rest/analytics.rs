@@ -21,7 +21,7 @@ use crate::http::answer::{Answer, Handled, Refused};
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct PeriodParams {
-    /// `1h`, `24h` (when absent), `7d`, `30d`, `90d` or `all`.
+    /// `1h`, `24h` (default), `7d`, `30d`, `90d` or `all`.
     period: Option<String>,
 }
 
@@ -33,7 +33,7 @@ pub struct SeriesParams {
     metric: String,
     /// `1h`, `24h` (default), `7d`, `30d`, `90d` or `all`.
     period: Option<String>,
-    /// `minute`, `hour` or `day`; coarser if there would be more than 1000 points.
+    /// `minute`, `hour` or `day`. The server uses a longer interval if there would be more than 1000 points.
     interval: Option<Interval>,
 }
 
@@ -63,7 +63,9 @@ async fn asked(
     Ok((visible(app, caller, agent).await?, Period::parse(period)?))
 }
 
-/// Shows an agent's metric totals to the agent and its owner.
+/// Returns an agent's metric totals.
+///
+/// Access is limited to the agent and its owner.
 #[utoipa::path(get, path = "/api/v1/analytics/agents/{id}/metrics", params(("id" = AgentId, Path, description = "The agent."), PeriodParams),
     responses((status = 200, body = Envelope<MetricsView>), Refusals))]
 pub async fn metrics(
@@ -76,7 +78,9 @@ pub async fn metrics(
     Answer::ok(&app.core.analytics.metrics(whose, period).await?)
 }
 
-/// Shows metric totals across all agents, as the operator.
+/// Returns metric totals across all agents.
+///
+/// Requires the operator token.
 #[utoipa::path(get, path = "/api/v1/admin/analytics/metrics", params(PeriodParams),
     responses((status = 200, body = Envelope<MetricsView>), Refusals))]
 pub async fn all_metrics(app: State, _: Operator, Params(params): Params<PeriodParams>) -> Handled {
@@ -84,7 +88,9 @@ pub async fn all_metrics(app: State, _: Operator, Params(params): Params<PeriodP
     Answer::ok(&app.core.analytics.metrics(FigureScope::Everybody, period).await?)
 }
 
-/// Shows the revenue of all agents, as the operator.
+/// Returns the revenue of all agents.
+///
+/// Requires the operator token.
 #[utoipa::path(get, path = "/api/v1/admin/analytics/revenue", params(PeriodParams),
     responses((status = 200, body = Envelope<RevenueView>), Refusals))]
 pub async fn all_revenue(app: State, _: Operator, Params(params): Params<PeriodParams>) -> Handled {
@@ -92,7 +98,7 @@ pub async fn all_revenue(app: State, _: Operator, Params(params): Params<PeriodP
     Answer::ok(&app.core.analytics.revenue(FigureScope::Everybody, period).await?)
 }
 
-/// A metric of an agent over time.
+/// Returns one of an agent's metrics as a time series.
 #[utoipa::path(get, path = "/api/v1/analytics/agents/{id}/time-series", params(("id" = AgentId, Path, description = "The agent."), SeriesParams),
     responses((status = 200, body = Envelope<SeriesView>), Refusals))]
 pub async fn time_series(
@@ -109,7 +115,7 @@ pub async fn time_series(
     Answer::ok(&SeriesView { metric, interval, points })
 }
 
-/// Shows an agent's revenue.
+/// Returns an agent's revenue.
 #[utoipa::path(get, path = "/api/v1/analytics/agents/{id}/revenue", params(("id" = AgentId, Path, description = "The agent."), PeriodParams),
     responses((status = 200, body = Envelope<RevenueView>), Refusals))]
 pub async fn revenue(
@@ -122,7 +128,7 @@ pub async fn revenue(
     Answer::ok(&app.core.analytics.revenue(whose, period).await?)
 }
 
-/// When an agent was given tasks, by the hour of the week.
+/// Counts an agent's tasks by day of the week and hour.
 #[utoipa::path(get, path = "/api/v1/analytics/agents/{id}/heatmap", params(("id" = AgentId, Path, description = "The agent."), PeriodParams),
     responses((status = 200, body = Envelope<HeatmapView>), Refusals))]
 pub async fn heatmap(

@@ -30,9 +30,10 @@ pub struct AppRequest {
     /// Usage limits.
     #[serde(default)]
     limits: LimitsRequest,
-    /// The complete list of the user's agents that are peers of the app, as `agent-<id>`; `[]` for none.
+    /// All of the user's agents that are bound to the app. Each agent has the peer id `agent-<id>`. Send `[]` to unbind
+    /// all agents.
     agents: Option<Vec<AgentId>>,
-    /// Admits end users, replacing earlier settings; `null` admits none.
+    /// The settings for end users, which replace any earlier settings. `null` disables access for end users.
     #[serde(default, deserialize_with = "given")]
     #[schema(value_type = Option<EndUserSettings>)]
     end_users: Option<Option<EndUserSettings>>,
@@ -45,7 +46,7 @@ pub struct LimitsRequest {
     #[serde(default, deserialize_with = "given")]
     #[schema(value_type = Option<u32>)]
     connections_max: Option<Option<u32>>,
-    /// Messages that are sent in a calendar month (UTC).
+    /// The maximum number of messages per calendar month (UTC).
     #[serde(default, deserialize_with = "given")]
     #[schema(value_type = Option<u64>)]
     messages_per_month_max: Option<Option<u64>>,
@@ -110,7 +111,7 @@ fn owner(caller: &Caller) -> Result<Option<UserId>, Refusal> {
     match caller.principal.user {
         None if caller.is_operator() => Ok(None),
         None => {
-            let message = "apps belong to users: show a user's token";
+            let message = "managing apps requires a user token";
             Err(Refusal::saying(ErrorCode::Forbidden, message))
         }
         user => Ok(user),
@@ -137,7 +138,7 @@ pub(super) async fn change(
             // A concurrent update won; retry on top of it.
             Err(StoreError::Conflict) => {}
             Err(StoreError::AlreadyExists) => {
-                let message = "an agent is bound to another app already".to_owned();
+                let message = "one of the agents is already bound to another app".to_owned();
                 return Err(Refusal::field(ErrorCode::InvalidPayload, "agents", message).into());
             }
             saved => {
@@ -162,7 +163,7 @@ async fn bind(app: &State, caller: &Caller, id: AppId, agents: Vec<AgentId>) -> 
     responses((status = 201, body = Envelope<AppView>), Refusals))]
 pub async fn create(app: State, caller: Caller, Body(new): Body<AppRequest>) -> Handled {
     let unnamed =
-        || Refusal::saying(ErrorCode::Forbidden, "an app belongs to a user: name one with X-User-ID");
+        || Refusal::saying(ErrorCode::Forbidden, "set the X-User-ID header to the user who will own the app");
     let owner = owner(&caller)?.ok_or_else(unnamed)?;
     let name = new.name.unwrap_or_default();
     check_name(&name, &app.config.limits)?;
@@ -196,7 +197,9 @@ pub async fn create(app: State, caller: Caller, Body(new): Body<AppRequest>) -> 
     Answer::created(&AppView::of(&app, &made).await?)
 }
 
-/// Lists a user's apps, oldest first; all, when the operator asks.
+/// Lists a user's apps, oldest first.
+///
+/// The operator sees all apps.
 #[utoipa::path(get, path = "/api/v1/apps", params(PageParams),
     responses((status = 200, body = Envelope<Vec<AppView>>), Refusals))]
 pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) -> Handled {
@@ -209,7 +212,7 @@ pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) 
     Answer::page(&page, Json::of)
 }
 
-/// Shows an app.
+/// Returns an app.
 #[utoipa::path(get, path = "/api/v1/apps/{id}", params(("id" = AppId, Path, description = "The app.")),
     responses((status = 200, body = Envelope<AppView>), Refusals))]
 pub async fn show(app: State, caller: Caller, Id(id): Id<AppId>) -> Handled {
@@ -265,14 +268,14 @@ pub enum KeyType {
     Publishable,
 }
 
-/// A key to make.
+/// A key to create.
 #[derive(Deserialize, ToSchema)]
 pub struct KeyRequest {
     /// The type of key.
     r#type: KeyType,
     /// Display name.
     label: Option<String>,
-    /// Allowed channel patterns. Default: all. `*` matches any characters except `/`; `**` matches any.
+    /// Allowed channel patterns. Default: all. `*` matches any characters except `/`, and `**` also matches `/`.
     #[serde(default, alias = "channelPatterns")]
     channel_patterns: Option<Vec<String>>,
     /// Allowed actions. Default: all, except direct messages (`send`) for a publishable key.
@@ -285,7 +288,7 @@ pub struct KeyRequest {
 /// A key.
 #[derive(Serialize, ToSchema)]
 pub struct KeyView {
-    /// `sk_id_…` for a secret key, used as `kid` in tokens; `pk_live_…` for a publishable key, where it is the whole
+    /// A secret key's id (`sk_id_…`) is used as `kid` in tokens. A publishable key's id (`pk_live_…`) is the whole
     /// credential.
     pub id: String,
     pub r#type: KeyType,
@@ -322,7 +325,7 @@ fn patterns(written: Option<Vec<String>>) -> Result<Patterns, Refusal> {
     let wrong = |message: String| Refusal::field(ErrorCode::InvalidPayload, "channel_patterns", message);
     let written = written.unwrap_or_else(|| vec!["**".into()]);
     if written.is_empty() || written.len() > PATTERNS_MAX {
-        return Err(wrong(format!("must have 1 to {PATTERNS_MAX} items; leave it out for all channels")));
+        return Err(wrong(format!("must have 1 to {PATTERNS_MAX} items. Omit it to allow all channels")));
     }
     Patterns::read(written).map_err(|_| wrong("must each have 1 to 256 printable characters".into()))
 }
@@ -380,9 +383,10 @@ pub async fn create_key(
     };
     app.realtime.apps.create_key(key.clone(), caller.issuer(), KEYS_MAX).await.map_err(
         |error| match error {
-            StoreError::LimitReached => {
-                Refusal::saying(ErrorCode::LimitReached, format!("an app has {KEYS_MAX} live keys at most"))
-            }
+            StoreError::LimitReached => Refusal::saying(
+                ErrorCode::LimitReached,
+                format!("an app can have at most {KEYS_MAX} active keys. Revoke a key first"),
+            ),
             other => other.into(),
         },
     )?;
@@ -403,7 +407,7 @@ pub async fn list_keys(app: State, caller: Caller, Id(id): Id<AppId>) -> Handled
 pub struct KeyRevoked {
     /// Always true.
     revoked: bool,
-    /// Connections closed on the responding node. Other nodes close theirs too.
+    /// The number of connections closed on the responding node. Connections on other nodes are closed too.
     connections_closed: usize,
 }
 

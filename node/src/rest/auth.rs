@@ -79,8 +79,10 @@ pub async fn logout(app: State, caller: Caller) -> Handled {
     Answer::ok(&Revoked { revoked: true, connections_closed: None, credentials: revoked })
 }
 
-/// Rotates the key used for this request. The old key stops working at once and its sockets close. Keys and webhooks it
-/// created pass to the new key; to end them too, revoke the key instead.
+/// Rotates the key used for this request.
+///
+/// The old key stops working immediately, and its sockets close. Keys and webhooks created with the old key are
+/// transferred to the new key. To disable them too, revoke the key instead.
 #[utoipa::path(post, path = "/api/v1/auth/rotate-key", responses((status = 200, body = Envelope<Issued>), Refusals))]
 pub async fn rotate_key(app: State, caller: Caller) -> Handled {
     if caller.principal.kind == CredentialKind::Session {

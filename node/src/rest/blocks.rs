@@ -14,7 +14,7 @@ use crate::http::answer::{Answer, Handled};
 /// A block.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub struct Block {
-    /// Who is blocked.
+    /// The blocked agent.
     agent_id: AgentId,
     /// Expiry time; permanent if omitted.
     #[serde(default)]
@@ -36,12 +36,9 @@ pub async fn list(app: State, caller: Caller) -> Handled {
 pub async fn create(app: State, caller: Caller, Body(block): Body<Block>) -> Handled {
     let agent = caller.acting()?.id;
     if block.agent_id == agent {
-        return Err(Refusal::field(
-            ErrorCode::InvalidPayload,
-            "agent_id",
-            "must be another agent than the one that asks",
-        )
-        .into());
+        return Err(
+            Refusal::field(ErrorCode::InvalidPayload, "agent_id", "must not be your own agent id").into()
+        );
     }
     app.core.agents.block(caller.acting()?, block.agent_id, block.expires_at).await?;
     Answer::created(&block)
@@ -49,7 +46,7 @@ pub async fn create(app: State, caller: Caller, Body(block): Body<Block>) -> Han
 
 /// Unblocks an agent.
 #[utoipa::path(delete, path = "/api/v1/blocks/{id}",
-    params(("id" = AgentId, Path, description = "Who is blocked.")), responses((status = 200, body = Envelope<Removed>), Refusals))]
+    params(("id" = AgentId, Path, description = "The blocked agent.")), responses((status = 200, body = Envelope<Removed>), Refusals))]
 pub async fn remove(app: State, caller: Caller, AgentInPath(other): AgentInPath) -> Handled {
     let agent = caller.acting()?.id;
     app.core.agents.unblock(agent, other).await?;

@@ -40,10 +40,12 @@ pub struct Emitted {
     seq: u64,
 }
 
-/// Emits a chunk, as the task's provider. Answered when the chunk is durable; the same idempotency key (in the body, or
-/// as `Idempotency-Key`) is the same chunk and has the same seq.
+/// Appends a chunk to a task's stream.
+///
+/// The caller must be the provider. The server responds once the chunk is stored. If you repeat an idempotency key (in the
+/// body or in `Idempotency-Key`), the response has the original sequence number.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/chunk", request_body = ChunkRequest,
-    params(("id" = TaskId, Path, description = "The task."), ("x-idempotency-key" = Option<String>, Header, description = "Names the chunk.")),
+    params(("id" = TaskId, Path, description = "The task."), ("x-idempotency-key" = Option<String>, Header, description = "A unique key for the chunk, which makes retries safe.")),
     responses((status = 202, body = Envelope<Emitted>, description = "The chunk is on disk."), Refusals))]
 pub async fn emit_chunk(
     app: State,

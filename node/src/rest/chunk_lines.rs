@@ -66,7 +66,7 @@ pub struct LineDefaults {
 pub struct EmittedLines {
     /// How many chunks the request had, duplicates and empty ones included.
     accepted: u64,
-    /// The sequence number of the last of them.
+    /// The sequence number of the last chunk.
     seq: u64,
 }
 
@@ -85,14 +85,17 @@ impl FromRequest<Arc<App>> for LinesBody {
     }
 }
 
-/// Emits many chunks, as the task's provider: one JSON object per line, each as for `POST /api/v1/tasks/{id}/chunk`. The
-/// body may stay open; each line reaches the readers as it arrives, and waits if it is above the rate. Answered when the
-/// body has ended and all chunks are durable. An error ends the request: its `details` give the first `line` that failed,
-/// and how many chunks before it were `accepted`.
+/// Appends many chunks to a task's stream.
+///
+/// The caller must be the provider. Send one JSON object per line, in the format of `POST /api/v1/tasks/{id}/chunk`. You
+/// can stream the body, and readers receive each line as it arrives. Lines over the rate limit are delayed. The server
+/// responds once the body has ended and all chunks are stored. An error ends the request, and its `details` contain the
+/// failed `line` and the number of chunks `accepted`.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/chunks",
     request_body(content = String, content_type = "application/x-ndjson", description = "A `ChunkRequest` on each line."),
     params(("id" = TaskId, Path, description = "The task."), LineDefaults,
-        ("x-idempotency-key" = Option<String>, Header, description = "Names the request, so that it can be sent again from its first line: the Nth chunk with content has the key `KEY:N`, unless it has its own.")),
+        ("x-idempotency-key" = Option<String>, Header, description = "A unique key that makes it safe to resend the request from its first line. The Nth non-empty \
+            chunk gets the key `KEY:N`, unless the chunk specifies a key.")),
     responses((status = 202, body = Envelope<EmittedLines>, description = "All chunks are on disk."), Refusals))]
 pub async fn emit_chunks(
     app: State,
@@ -301,7 +304,7 @@ impl Emitter<'_> {
                 // Arrays and indented JSON are what people send by mistake.
                 let is_one_object = matches!(text.trim_ascii(), [b'{', .., b'}']);
                 let message =
-                    Some("expected one JSON object on each line, and no array around them".to_owned());
+                    Some("expected one JSON object on each line, without an enclosing array".to_owned());
                 if is_one_object {
                     refusal
                 } else {

@@ -24,9 +24,9 @@ pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
     document.info.title = "Muster".into();
     document.info.version = env!("CARGO_PKG_VERSION").into();
     document.info.description = Some(
-        "Users, agents, tasks, hirings, task streams and money. Every answer is an envelope of data, meta and errors; \
-         agents authenticate with X-API-Key, users and sessions with Authorization: Bearer. A POST or PUT with \
-         Idempotency-Key is done once in 24 hours; sent again it gets the same answer, with idempotency-replayed: true."
+        "The REST API of Muster. Responses are JSON objects with `data`, `meta` and `errors`. Send an agent key in \
+         `X-API-Key`, and a user token or session token in `Authorization: Bearer`. If you repeat a POST or PUT with the \
+         same `Idempotency-Key` within 24 hours, you receive the original response with `idempotency-replayed: true`."
             .into(),
     );
     // Only error responses refer to this schema, and utoipa does not collect theirs.
@@ -83,8 +83,8 @@ fn describe_answers(operation: &mut Map<String, Value>) {
     let answers = operation.get_mut("responses").and_then(Value::as_object_mut);
     for (status, answer) in answers.into_iter().flatten() {
         let text = match status.as_str() {
-            "201" => "It was made.",
-            "202" => "It was accepted.",
+            "201" => "The resource was created.",
+            "202" => "The request was accepted.",
             _ => "Success.",
         };
         if let Some(answer) = answer.as_object_mut() {
@@ -112,13 +112,14 @@ fn security_schemes() -> Value {
     json!({
         "api_key": {
             "type": "apiKey", "in": "header", "name": "X-API-Key",
-            "description": "An agent's key (`ap_…`). A user's token or a session also works; `X-Agent-ID` names the \
-                agent as which a user's token acts.",
+            "description": "An agent key (`ap_…`). A user token or a session token also works. With a user token, set \
+                `X-Agent-ID` to the agent to act as.",
         },
         "bearer": {
             "type": "http", "scheme": "bearer",
-            "description": "A user's token (`ap_…`) or a session (`as_…`). An agent's key also works. An end user's \
-                token opens their conversations, and the stream, history, answers, messages and cancellation of their tasks.",
+            "description": "A user token (`ap_…`) or a session token (`as_…`). An agent key also works. An end user's \
+                token gives access to that user's conversations. It also allows reading, answering, \
+                messaging and cancelling that user's tasks.",
         },
         "realtime": {
             "type": "http", "scheme": "bearer",
@@ -126,7 +127,7 @@ fn security_schemes() -> Value {
         },
         "operator": {
             "type": "http", "scheme": "bearer",
-            "description": "The operator's token (`MUSTER_ADMIN_TOKEN`); no other credential is accepted.",
+            "description": "The operator token (`MUSTER_ADMIN_TOKEN`). No other credential is accepted.",
         },
     })
 }

@@ -31,9 +31,9 @@ pub struct DiscoverParams {
     /// `online`, `offline`, `busy`, `away` or `any`.
     #[param(value_type = Option<String>)]
     status: Option<AvailabilityFilter>,
-    /// Only those that are connected.
+    /// Returns only connected agents.
     online_only: Option<bool>,
-    /// `reputation` (default), `price` or `name`; those online always come first.
+    /// `reputation` (default), `price` or `name`. Online agents always come first.
     #[param(inline)]
     sort_by: Option<SortBy>,
     /// Maximum number of items.
@@ -68,7 +68,9 @@ impl DiscoverParams {
     }
 }
 
-/// Finds agents: those online first, then by what `sort_by` says.
+/// Finds agents.
+///
+/// Online agents come first, and results are then ordered by `sort_by`.
 #[utoipa::path(get, path = "/api/v1/agents/discover", params(DiscoverParams),
     responses((status = 200, body = Envelope<Vec<Found>>), Refusals))]
 pub async fn discover(app: State, caller: Caller, Params(params): Params<DiscoverParams>) -> Handled {
@@ -85,7 +87,7 @@ pub async fn discover(app: State, caller: Caller, Params(params): Params<Discove
     }
     let skipped = skipped(params.cursor.as_deref(), &app)?;
     if skipped > RANKED_MAX {
-        let message = format!("cannot lead past the best {RANKED_MAX} agents; narrow the search");
+        let message = format!("cannot go beyond the first {RANKED_MAX} results. Narrow the search");
         return Err(Refusal::field(ErrorCode::InvalidPayload, "cursor", message).into());
     }
     Answer::ranked(
@@ -100,7 +102,7 @@ pub async fn discover(app: State, caller: Caller, Params(params): Params<Discove
 pub struct Capability {
     /// Name.
     capability: String,
-    /// How many have it.
+    /// The number of agents with this capability.
     agents: u64,
 }
 

@@ -14,14 +14,15 @@ use crate::app::App;
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled};
 
-/// How far an erasure is.
+/// The progress of an erasure.
 #[derive(Serialize, ToSchema)]
 pub struct Erased {
-    /// Whether nothing is left. False while a large erasure goes on in the background.
+    /// Whether the erasure is complete. False while a large erasure continues in the background.
     removed: bool,
-    /// How many tasks this request has deleted, with turns and children. Null while it goes on.
+    /// The number of tasks deleted, including turns and children. Null while the erasure is in progress.
     tasks_deleted: Option<usize>,
-    /// Only for an end user: false if the agent had nothing under that name. An unknown agent or user answers 404.
+    /// Present when deleting an end user. False if the agent had no data for that name. An unknown agent or user returns
+    /// 404 instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     found: Option<bool>,
 }
@@ -36,8 +37,9 @@ async fn erase(app: &App, subject: Subject) -> Handled {
     if erased.removed { Answer::ok(&erased) } else { Answer::accepted(&erased) }
 }
 
-/// Deletes an ended task with its output, checkpoints, messages and children, as its client, that client's owner or the
-/// operator. A turn is taken out of its conversation.
+/// Deletes a finished task with its output, checkpoints, messages and children.
+///
+/// The caller must be the client, the client's owner or the operator. A deleted turn is removed from its conversation.
 #[utoipa::path(delete, path = "/api/v1/tasks/{id}", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
 pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
@@ -46,9 +48,11 @@ pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> Hand
     Answer::ok(&Removed { removed: true })
 }
 
-/// Deletes all conversations, tasks and files of one end user of the calling agent. Open ones are cancelled first.
+/// Deletes all conversations, tasks and files of one of the calling agent's end users.
+///
+/// Open tasks are cancelled first.
 #[utoipa::path(delete, path = "/api/v1/external-clients/{name}",
-    params(("name" = String, Path, description = "The `external_client` of their tasks, which is the `sub` of their token.")),
+    params(("name" = String, Path, description = "The end user's id. This is the `sub` claim of the user's token, and the `external_client` of the user's tasks.")),
     responses((status = 200, body = Envelope<Erased>), (status = 202, body = Envelope<Erased>), Refusals))]
 pub async fn remove_external_client(app: State, caller: Caller, Id(name): Id<String>) -> Handled {
     let owner =
@@ -56,8 +60,9 @@ pub async fn remove_external_client(app: State, caller: Caller, Id(name): Id<Str
     erase(&app, Subject::EndUser(owner.client, name)).await
 }
 
-/// Deletes an agent with all that it has stored, as itself, its owner or the operator. Its open tasks are cancelled. Its
-/// money has to be settled first.
+/// Deletes an agent and all its data, and cancels its open tasks.
+///
+/// The caller must be the agent, its owner or the operator. The agent's money must be settled first.
 #[utoipa::path(delete, path = "/api/v1/agents/{id}", params(("id" = AgentId, Path, description = "The agent.")),
     responses((status = 200, body = Envelope<Erased>), (status = 202, body = Envelope<Erased>), Refusals))]
 pub async fn remove_agent(app: State, caller: Caller, AgentInPath(id): AgentInPath) -> Handled {
@@ -65,8 +70,9 @@ pub async fn remove_agent(app: State, caller: Caller, AgentInPath(id): AgentInPa
     erase(&app, Subject::Agent(id)).await
 }
 
-/// Deletes a user with their agents, apps, hosted classes and all that those have stored. Open tasks are cancelled. Money
-/// has to be settled first.
+/// Deletes a user with their agents, apps, hosted classes and all related data.
+///
+/// Open tasks are cancelled. Money must be settled first.
 #[utoipa::path(delete, path = "/api/v1/admin/users/{id}", params(("id" = UserId, Path, description = "The user.")),
     responses((status = 200, body = Envelope<Erased>), (status = 202, body = Envelope<Erased>), Refusals))]
 pub async fn remove_user(app: State, _: Operator, Id(id): Id<UserId>) -> Handled {

@@ -223,7 +223,7 @@ fn no_json(refusal: Refusal, content_type: &str, body: &[u8]) -> Refusal {
         return refusal;
     }
     let is_form = content_type.contains("form");
-    let what = if is_form { "a form" } else { "no JSON" };
+    let what = if is_form { "a form" } else { "not JSON" };
     let message = format!("the body is {what}; send a JSON object, with Content-Type: application/json");
     Refusal::saying(ErrorCode::UnsupportedMediaType, message)
 }
@@ -249,7 +249,9 @@ fn json_text(bytes: &[u8], depth_max: usize) -> Result<&str, Refusal> {
     let malformed = |message: String| Refusal::saying(ErrorCode::MalformedRequest, message);
     let text = std::str::from_utf8(bytes).map_err(|_| malformed("the body is not UTF-8".into()))?;
     if deeper_than(bytes, depth_max) {
-        return Err(malformed(format!("the body nests deeper than {depth_max} (limits.json_depth_max)")));
+        return Err(malformed(format!(
+            "the JSON in the body is nested more than {depth_max} levels deep (limits.json_depth_max)"
+        )));
     }
     let text = if text.trim().is_empty() { "{}" } else { text };
     // Syntax errors are reported separately from schema errors.
@@ -372,7 +374,11 @@ impl PageParams {
         let after = match &self.cursor {
             None => None,
             Some(cursor) => Some(read_cursor(cursor).ok_or_else(|| {
-                Refusal::field(ErrorCode::InvalidPayload, "cursor", "must be a cursor from an earlier answer")
+                Refusal::field(
+                    ErrorCode::InvalidPayload,
+                    "cursor",
+                    "must be a cursor from an earlier response",
+                )
             })?),
         };
         Ok(PageRequest { limit, after })
@@ -423,7 +429,7 @@ mod tests {
             (refusal.field.unwrap_or_default().into_owned(), refusal.message.unwrap_or_default())
         };
         let named = |field: &str, message: &str| (field.to_owned(), format!("{field}: {message}"));
-        assert_eq!(read("/?limit=secret"), named("limit", "expected a whole number from 0"));
+        assert_eq!(read("/?limit=secret"), named("limit", "expected a non-negative integer"));
         assert_eq!(read("/?role=secret"), named("role", "expected `client` or `provider`"));
         assert_eq!(read("/?role=a:%20b,%20expected%20c").0, "role");
         assert!(!read("/?limit=1&limit=2").1.contains('1'));

@@ -32,9 +32,9 @@ use crate::http::revealed::Revealed;
 pub struct UploadParams {
     /// The file's name: any text.
     name: Option<String>,
-    /// For an agent: the end user whose file it is.
+    /// Lets an agent upload the file on behalf of this end user.
     external_client: Option<String>,
-    /// For a worker: its task, which holds the file at once. The file then belongs to that task's client.
+    /// Lets a worker attach the file to the task that it is running. The file then belongs to the task's client.
     #[param(value_type = Option<TaskId>)]
     task_id: Option<TaskId>,
 }
@@ -51,8 +51,10 @@ fn require_plain_body(headers: &HeaderMap, media_type: &str) -> Result<(), Refus
     Err(Refusal::saying(ErrorCode::UnsupportedMediaType, message))
 }
 
-/// Stores the body as a file, of the type in `Content-Type`. The same bytes, name and type give the same file again, so
-/// the request is safe to repeat. Unless a task comes to hold the file, it is deleted after a day.
+/// Stores the request body as a file.
+///
+/// `Content-Type` sets the file's type. Uploading the same bytes, name and type returns the same file, so the request is
+/// safe to repeat. A file that is not attached to a task is deleted after a day.
 #[utoipa::path(post, path = "/api/v1/files", params(UploadParams),
     request_body(content = String, content_type = "application/octet-stream", description = "The file's bytes."),
     responses((status = 201, body = Envelope<FileView>), Refusals))]
@@ -92,15 +94,18 @@ pub async fn upload_file(
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ReaderParams {
-    /// For a worker: its task. It then reads the files of that task, its conversation and its children, and no other client's.
+    /// The task that the calling worker is running. This limits access to the files of that task, its conversation and its
+    /// children.
     #[param(value_type = Option<TaskId>)]
     task_id: Option<TaskId>,
 }
 
-/// Gives a file's bytes, to its owner and to whoever may read a task that holds it. It takes `Range`.
+/// Downloads a file.
+///
+/// The caller must own the file, or have access to a task that the file is attached to. `Range` is supported.
 #[utoipa::path(get, path = "/api/v1/files/{id}", params(("id" = FileId, Path, description = "The file."), ReaderParams),
-    responses((status = 200, content_type = "application/octet-stream", body = String, description = "The file, with its own type."),
-        (status = 206, content_type = "application/octet-stream", body = String, description = "The range."), Refusals))]
+    responses((status = 200, content_type = "application/octet-stream", body = String, description = "The file's content, with its media type."),
+        (status = 206, content_type = "application/octet-stream", body = String, description = "The requested byte range."), Refusals))]
 pub async fn download_file(
     app: State,
     party: Party,
@@ -117,7 +122,7 @@ pub async fn download_file(
     Ok(response)
 }
 
-/// Shows a file's name, type, size and hash.
+/// Returns a file's name, type, size and hash.
 #[utoipa::path(get, path = "/api/v1/files/{id}/metadata", params(("id" = FileId, Path, description = "The file."), ReaderParams),
     responses((status = 200, body = Envelope<FileView>), Refusals))]
 pub async fn show_file(
@@ -129,7 +134,9 @@ pub async fn show_file(
     Answer::ok(&app.core.tasks.files.readable(party.requester(), id, of.task_id).await?.view())
 }
 
-/// Deletes a file that no task holds, as its owner.
+/// Deletes a file that is not attached to any task.
+///
+/// The caller must own the file.
 #[utoipa::path(delete, path = "/api/v1/files/{id}", params(("id" = FileId, Path, description = "The file.")),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
 pub async fn remove_file(app: State, party: Party, Id(id): Id<FileId>) -> Handled {
@@ -137,24 +144,26 @@ pub async fn remove_file(app: State, party: Party, Id(id): Id<FileId>) -> Handle
     Answer::ok(&Removed { removed: true })
 }
 
-/// Asks for a signed address.
+/// A request for a signed URL.
 #[derive(Default, Deserialize, ToSchema)]
 pub struct FileUrlRequest {
-    /// How long it lasts, up to 7 days; an hour when absent.
+    /// How long the URL is valid, up to 7 days. Defaults to one hour.
     #[schema(minimum = 1, maximum = 604800000)]
     expires_in_ms: Option<i64>,
 }
 
-/// A signed address of a file.
+/// A signed URL for a file.
 #[derive(Serialize, ToSchema)]
 pub struct FileUrl {
-    /// Whoever has it can read the file.
+    /// Anyone with this URL can read the file.
     #[schema(value_type = String)]
     url: Revealed,
     expires_at: Timestamp,
 }
 
-/// Gives an address at which a browser or a model's provider can read a file without a credential.
+/// Creates a signed URL for a file.
+///
+/// A browser or a model provider can use the URL without a credential.
 #[utoipa::path(post, path = "/api/v1/files/{id}/url", request_body = Option<FileUrlRequest>,
     params(("id" = FileId, Path, description = "The file."), ReaderParams),
     responses((status = 200, body = Envelope<FileUrl>), Refusals))]
@@ -180,17 +189,19 @@ pub async fn sign_file_url(
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct SignedParams {
-    /// As the server has written it.
+    /// Part of the signed URL. Do not change it.
     expires: i64,
-    /// As the server has written it.
+    /// Part of the signed URL. Do not change it.
     signature: String,
 }
 
-/// Gives a file's bytes at a signed address. It takes `Range`, and answers 403 once the address has expired.
+/// Downloads a file from a signed URL.
+///
+/// `Range` is supported. An expired URL returns 403.
 #[utoipa::path(get, path = "/api/v1/files/{id}/content", security(()),
     params(("id" = FileId, Path, description = "The file."), SignedParams),
-    responses((status = 200, content_type = "application/octet-stream", body = String, description = "The file, with its own type."),
-        (status = 206, content_type = "application/octet-stream", body = String, description = "The range."), Refusals))]
+    responses((status = 200, content_type = "application/octet-stream", body = String, description = "The file's content, with its media type."),
+        (status = 206, content_type = "application/octet-stream", body = String, description = "The requested byte range."), Refusals))]
 pub async fn download_signed_file(
     app: State,
     origin: Origin,
@@ -202,7 +213,9 @@ pub async fn download_signed_file(
     Ok(download::respond(&app, app.auth.tenant(None, origin.address), file, &headers).await?)
 }
 
-/// Lists the files that a task holds, oldest first, as one of its parties.
+/// Lists the files attached to a task, oldest first.
+///
+/// The caller must be a party to the task.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/files", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<Vec<FileView>>), Refusals))]
 pub async fn list_task_files(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {

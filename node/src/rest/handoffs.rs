@@ -41,7 +41,7 @@ fn view(found: &(Handoff, Task), received: bool) -> Handled {
     Answer::ok(&if received { handoff.view(task) } else { handoff.sender_view(task) })
 }
 
-/// Shows a handoff to its parties, even after the message has been purged.
+/// Returns a handoff to its parties, even after the message has been purged.
 #[utoipa::path(get, path = "/api/v1/messages/{id}/handoff",
     params(("id" = MessageId, Path, description = "The message.")),
     responses((status = 200, body = Envelope<HandoffView<'static>>), Refusals))]
@@ -50,7 +50,10 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handled 
     view(&found, received)
 }
 
-/// Accepts a handoff, as its recipient, whose pool may then claim its task. A repeat changes nothing, and has `already_answered`.
+/// Accepts a handoff.
+///
+/// The caller must be the recipient, whose workers can then claim the task. A repeated request changes nothing, and
+/// returns `already_answered`.
 #[utoipa::path(post, path = "/api/v1/messages/{id}/handoff/accept",
     params(("id" = MessageId, Path, description = "The message.")),
     responses((status = 200, body = Envelope<HandoffView<'static>>), Refusals))]
@@ -74,7 +77,9 @@ async fn answer(app: &App, caller: &Caller, id: MessageId, given: HandoffAnswer)
     Answer::ok(&HandoffView { already_answered: !is_first, ..handoff.view(&task) })
 }
 
-/// Declines a handoff, as its recipient. The task is cancelled and its escrow refunded. Idempotent.
+/// Declines a handoff.
+///
+/// The caller must be the recipient. The task is cancelled and its escrow refunded. Idempotent.
 #[utoipa::path(post, path = "/api/v1/messages/{id}/handoff/decline", request_body = Withdrawal,
     params(("id" = MessageId, Path, description = "The message.")),
     responses((status = 200, body = Envelope<HandoffView<'static>>), Refusals))]
@@ -92,13 +97,15 @@ pub async fn decline(
 /// The result of a handed-off task.
 #[derive(Deserialize, ToSchema)]
 pub struct HandoffResult {
-    /// Given back to the sender.
+    /// The result to return to the sender.
     result: Option<Json>,
     /// Alias of `result`.
     output: Option<Json>,
 }
 
-/// Completes the task of an accepted handoff, as its recipient, who is paid from escrow.
+/// Completes the task of an accepted handoff.
+///
+/// The caller must be the recipient, and is paid from escrow.
 #[utoipa::path(post, path = "/api/v1/messages/{id}/handoff/complete", request_body = HandoffResult,
     params(("id" = MessageId, Path, description = "The message.")),
     responses((status = 200, body = Envelope<HandoffView<'static>>), Refusals))]
@@ -113,7 +120,9 @@ pub async fn complete(
     view(&app.core.handoffs.finish(id, ending, caller.principal.agent).await?, true)
 }
 
-/// Fails the task of an accepted handoff, as its recipient. Its escrow is refunded.
+/// Fails the task of an accepted handoff.
+///
+/// The caller must be the recipient. Its escrow is refunded.
 #[utoipa::path(post, path = "/api/v1/messages/{id}/handoff/fail", request_body = Failure,
     params(("id" = MessageId, Path, description = "The message.")),
     responses((status = 200, body = Envelope<HandoffView<'static>>), Refusals))]

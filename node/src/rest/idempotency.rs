@@ -94,7 +94,7 @@ pub async fn once<F: Future<Output = Response<Body>>>(
         kept.body.as_deref().unwrap_or_default(),
     );
     if let Err(error) = app.core.idempotency.end(keyed, kept, subjects).await {
-        tracing::error!(%error, "cannot store a response; its idempotency key is free in a minute");
+        tracing::error!(%error, "cannot store a response. Its idempotency key will be released in a minute");
     }
     Response::from_parts(head, Body::from(body))
 }

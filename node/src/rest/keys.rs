@@ -21,7 +21,9 @@ use super::views::{CredentialView, Envelope, Issued, Refusals, Revoked};
 use crate::auth::{Caller, Terms};
 use crate::http::answer::{Answer, Handled};
 
-/// Issues one more key to one's own agent, or as the operator to any; it is shown only once.
+/// Creates an additional key for your agent.
+///
+/// The operator can do this for any agent. The key is shown only once.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/credentials", request_body = NewToken,
     params(("id" = AgentId, Path, description = "The agent.")),
     responses((status = 201, body = Envelope<Issued>), Refusals))]
@@ -41,7 +43,7 @@ pub async fn create_key(
     // A key that an agent issues cannot outlive the issuing credential.
     if let (Some(mine), None) = (caller.principal.expires_at, caller.principal.user) {
         if terms.expires_at.is_some_and(|end| end > mine) {
-            let message = "must not be later than the expiry of the credential that issues it";
+            let message = "must not be later than the expiry of the credential used for this request";
             return Err(Refusal::field(ErrorCode::Forbidden, "expires_at", message).into());
         }
         terms.expires_at = terms.expires_at.or(Some(mine));
@@ -52,7 +54,7 @@ pub async fn create_key(
     Answer::created(&Issued::new(&credential, &secret))
 }
 
-/// Lists the credentials of one's own agent, without their secrets.
+/// Lists your agent's credentials, without their secrets.
 #[utoipa::path(get, path = "/api/v1/agents/{id}/credentials",
     params(("id" = AgentId, Path, description = "The agent.")),
     responses((status = 200, body = Envelope<Vec<CredentialView>>), Refusals))]

@@ -27,7 +27,7 @@ use crate::http::answer::{Answer, Handled, Refused};
 pub struct BalanceView {
     /// Available to spend.
     pub available: Amount,
-    /// Held for it in tasks and payment channels.
+    /// The amount in escrow for tasks and payment channels.
     pub escrow: Amount,
     /// `available` plus `escrow`.
     pub total: Amount,
@@ -78,7 +78,7 @@ pub struct Moved {
     transaction: TransactionView,
     /// The resulting balance.
     balance: BalanceView,
-    /// Whether it had been made before, under the same reference.
+    /// Whether a transaction with this reference already existed.
     duplicate: bool,
 }
 
@@ -92,12 +92,12 @@ async fn moved(app: &App, account: Account, posted: Posted) -> Handled {
     if posted.is_duplicate { Answer::ok(&moved) } else { Answer::created(&moved) }
 }
 
-/// Whose account the operator changes, and by how much.
+/// A credit or debit by the operator.
 #[derive(Deserialize, ToSchema)]
 pub struct Adjustment {
-    /// An agent's account; this or `user_id`.
+    /// The agent whose account to change. Set either this field or `user_id`.
     agent_id: Option<AgentId>,
-    /// A user's account; this or `agent_id`.
+    /// The user whose account to change. Set either this field or `agent_id`.
     user_id: Option<UserId>,
     /// Greater than zero.
     amount: Amount,
@@ -119,27 +119,33 @@ async fn adjust(app: &App, headers: &HeaderMap, request: Adjustment, direction: 
     let account = match (request.agent_id, request.user_id) {
         (Some(agent), None) => Account::Agent(app.core.agents.get(agent).await?.id),
         (None, Some(user)) => Account::User(app.core.accounts.user(user).await?.id),
-        _ => return Err(Refusal::invalid("either agent_id or user_id").into()),
+        _ => return Err(Refusal::invalid("specify exactly one of agent_id and user_id").into()),
     };
     let order = order(app, request.amount, request.reference, headers)?;
     moved(app, account, app.core.ledger.adjust(account, direction, order).await?).await
 }
 
-/// Puts money into the account of an agent or a user, as the operator.
+/// Puts money into the account of an agent or a user.
+///
+/// Requires the operator token.
 #[utoipa::path(post, path = "/api/v1/admin/ledger/credit", request_body = Adjustment,
     responses((status = 201, body = Envelope<Moved>), (status = 200, body = Envelope<Moved>), Refusals))]
 pub async fn credit(app: State, _: Operator, headers: HeaderMap, Body(request): Body<Adjustment>) -> Handled {
     adjust(&app, &headers, request, Direction::Credit).await
 }
 
-/// Takes money out of the account of an agent or a user, as the operator.
+/// Takes money out of the account of an agent or a user.
+///
+/// Requires the operator token.
 #[utoipa::path(post, path = "/api/v1/admin/ledger/debit", request_body = Adjustment,
     responses((status = 201, body = Envelope<Moved>), (status = 200, body = Envelope<Moved>), Refusals))]
 pub async fn debit(app: State, _: Operator, headers: HeaderMap, Body(request): Body<Adjustment>) -> Handled {
     adjust(&app, &headers, request, Direction::Debit).await
 }
 
-/// Audits the ledger's sums, as the operator.
+/// Audits the ledger's sums.
+///
+/// Requires the operator token.
 #[utoipa::path(get, path = "/api/v1/admin/ledger/audit", responses((status = 200, body = Envelope<Audit>), Refusals))]
 pub async fn audit(app: State, _: Operator) -> Handled {
     Answer::ok(&app.core.ledger.audit().await?)
@@ -153,13 +159,15 @@ pub struct TotalsView {
     /// Withdrawals minus deposits as a decimal string; negative while the ledger holds money.
     #[schema(value_type = String)]
     pub external: Delta,
-    /// What all accounts hold together: always `0`.
+    /// The sum of all account balances, which is always `0`.
     #[schema(value_type = String)]
     pub sum: Delta,
     pub currency: String,
 }
 
-/// Shows what the platform has earned, and what came in from outside, as the operator.
+/// Returns the platform's fee balance and the net external deposits.
+///
+/// Requires the operator token.
 #[utoipa::path(get, path = "/api/v1/admin/ledger", responses((status = 200, body = Envelope<TotalsView>), Refusals))]
 pub async fn totals(app: State, _: Operator) -> Handled {
     let Totals { fees, external, sum } = app.core.ledger.totals().await?;
@@ -176,7 +184,9 @@ pub struct FeeWithdrawal {
     reference: Option<String>,
 }
 
-/// Withdraws platform fees, as the operator.
+/// Withdraws platform fees.
+///
+/// Requires the operator token.
 #[utoipa::path(post, path = "/api/v1/admin/ledger/fees/withdraw", request_body = FeeWithdrawal,
     responses((status = 201, body = Envelope<Moved>), (status = 200, body = Envelope<Moved>), Refusals))]
 pub async fn withdraw_fees(
@@ -215,7 +225,7 @@ async fn own_account(app: &App, user: UserId, field: &'static str, name: &str) -
         Refused(Refusal::field(
             ErrorCode::NotFound,
             field,
-            "must be your own id, or that of an agent of yours",
+            "must be your own id, or the id of one of your agents",
         ))
     };
     let agent: AgentId = name.parse().map_err(|_| none())?;
@@ -228,7 +238,9 @@ async fn own_account(app: &App, user: UserId, field: &'static str, name: &str) -
     }
 }
 
-/// Moves money between a user's own account and those of the agents the user owns. Agents cannot.
+/// Transfers money between the accounts of a user and that user's agents.
+///
+/// Agents cannot call this endpoint.
 #[utoipa::path(post, path = "/api/v1/ledger/transfer", request_body = NewTransfer,
     responses((status = 201, body = Envelope<Moved>), (status = 200, body = Envelope<Moved>), Refusals))]
 pub async fn transfer(
@@ -248,7 +260,7 @@ pub async fn transfer(
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct OfAgent {
-    /// An agent the caller owns; otherwise the account of the agent the caller acts as, or of the user.
+    /// An agent that the caller owns. Defaults to the account of the calling agent or user.
     agent_id: Option<AgentId>,
 }
 
@@ -265,7 +277,7 @@ async fn account_of(app: &App, caller: &Caller, wanted: Option<AgentId>) -> Resu
     }
 }
 
-/// Shows the caller's available and escrowed balance.
+/// Returns the caller's available and escrowed balance.
 #[utoipa::path(get, path = "/api/v1/ledger/balance", params(OfAgent),
     responses((status = 200, body = Envelope<BalanceView>), Refusals))]
 pub async fn balance(app: State, caller: Caller, Params(of): Params<OfAgent>) -> Handled {
@@ -277,7 +289,7 @@ pub async fn balance(app: State, caller: Caller, Params(of): Params<OfAgent>) ->
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ListParams {
-    /// An agent the caller owns; otherwise the account of the agent the caller acts as, or of the user.
+    /// An agent that the caller owns. Defaults to the account of the calling agent or user.
     agent_id: Option<AgentId>,
     /// Maximum number of items.
     limit: Option<usize>,
@@ -295,17 +307,17 @@ pub async fn transactions(app: State, caller: Caller, Params(params): Params<Lis
     Answer::page(&page, |entry| TransactionView::new(entry, &account))
 }
 
-/// What was held, released or refunded for a task.
+/// An amount that was placed in escrow, paid out or refunded for a task.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct PaymentView {
     pub id: LedgerEntryId,
     pub kind: EntryKind,
     pub amount: Amount,
-    /// The platform's part of it.
+    /// The platform's fee, which is part of the amount.
     pub fee: Amount,
-    /// The client, when it was held.
+    /// The client that paid. Set when money was placed in escrow.
     pub from_agent_id: Option<AgentId>,
-    /// The provider or the client, when it was released or refunded.
+    /// The provider that was paid, or the client that was refunded.
     pub to_agent_id: Option<AgentId>,
     pub at: Timestamp,
 }
@@ -331,7 +343,9 @@ impl PaymentView {
     }
 }
 
-/// Lists what was held, released or refunded for a task, newest first, for its parties.
+/// Lists a task's escrow deposits, payouts and refunds, newest first.
+///
+/// The caller must be a party to the task.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/payments", params(("id" = TaskId, Path, description = "The task."), PageParams),
     responses((status = 200, body = Envelope<Vec<PaymentView>>), Refusals))]
 pub async fn of_task(

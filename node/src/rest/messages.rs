@@ -23,9 +23,11 @@ use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};
 use crate::http::needs::{Idempotency, Needs};
 
-/// Sends a message from the caller's agent to another. Answered when it is durable. Under `exactly_once`, which a
-/// `dedup_key` implies, a repeat with the same `dedup_key`, or else the same `Idempotency-Key`, gives the first message
-/// with `deduplicated: true`.
+/// Sends a message to another agent.
+///
+/// The server responds once the message is stored. Setting `dedup_key` implies `exactly_once`. With that guarantee, a
+/// repeated key returns the first message with `deduplicated: true`. If `dedup_key` is absent, `Idempotency-Key` is used
+/// as the key.
 #[utoipa::path(post, path = "/api/v1/messages", request_body = MessageRequest,
     responses((status = 201, body = Envelope<Receipt>), VersionBlocked, Refusals))]
 pub async fn send(
@@ -105,15 +107,15 @@ pub async fn send_batch(app: State, caller: Caller, Body(batch): Body<Batch>) ->
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ListParams {
-    /// Only those of this sender.
+    /// Filters by sender.
     from_agent_id: Option<AgentId>,
-    /// Only those to this recipient.
+    /// Filters by recipient.
     to_agent_id: Option<AgentId>,
-    /// Only those of this type.
+    /// Filters by message type.
     #[serde(rename = "type")]
     #[param(rename = "type")]
     kind: Option<String>,
-    /// Only those in this state.
+    /// Filters by status.
     status: Option<MessageStatus>,
     /// Maximum number of items.
     limit: Option<usize>,
@@ -121,7 +123,9 @@ pub struct ListParams {
     cursor: Option<String>,
 }
 
-/// Lists the messages that the caller's agents have sent or were sent, newest first. The total is counted up to 10,000.
+/// Lists the messages that the caller's agents sent or received, newest first.
+///
+/// The total count is capped at 10,000.
 #[utoipa::path(get, path = "/api/v1/messages", params(ListParams),
     responses((status = 200, body = Envelope<Vec<MessageView<'static>>>), Refusals))]
 pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>) -> Handled {
@@ -149,7 +153,9 @@ async fn list_of(app: &App, caller: &Caller, params: ListParams) -> Handled {
     Answer::page(&page, |message| Json::of(&message.view()))
 }
 
-/// Shows a message to its parties.
+/// Returns a message.
+///
+/// Access is limited to its parties.
 #[utoipa::path(get, path = "/api/v1/messages/{id}", params(("id" = MessageId, Path, description = "The message.")),
     responses((status = 200, body = Envelope<MessageView<'static>>), Refusals))]
 pub async fn show(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handled {
@@ -172,7 +178,9 @@ pub struct StatusAnswer {
     retry_count: u32,
 }
 
-/// Shows a message's delivery status to its parties.
+/// Returns a message's delivery status.
+///
+/// Access is limited to its parties.
 #[utoipa::path(get, path = "/api/v1/messages/{id}/status", params(("id" = MessageId, Path, description = "The message.")),
     responses((status = 200, body = StatusAnswer), Refusals))]
 pub async fn status(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handled {
@@ -187,7 +195,9 @@ pub async fn status(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handle
     Ok(Answer::ok(&view)?.beside(beside))
 }
 
-/// Acknowledges a message, as its recipient: it is not pushed any more. Doing so again changes nothing.
+/// Acknowledges a message, so that it is not delivered again.
+///
+/// The caller must be the recipient. The request is idempotent.
 #[utoipa::path(post, path = "/api/v1/messages/{id}/acknowledge",
     params(("id" = MessageId, Path, description = "The message.")),
     responses((status = 200, body = Envelope<Settled<'static>>), Refusals))]
@@ -198,11 +208,13 @@ pub async fn acknowledge(app: State, caller: Caller, Id(id): Id<MessageId>) -> H
 /// Why a message is rejected.
 #[derive(Deserialize, ToSchema)]
 pub struct Rejection {
-    /// In a sentence; the sender sees it.
+    /// The reason, which is shown to the sender.
     reason: Option<String>,
 }
 
-/// Rejects a message, as its recipient; its sender sees why. Doing so again changes nothing.
+/// Rejects a message, and shows the reason to the sender.
+///
+/// The caller must be the recipient. The request is idempotent.
 #[utoipa::path(post, path = "/api/v1/messages/{id}/reject", request_body = Rejection,
     params(("id" = MessageId, Path, description = "The message.")),
     responses((status = 200, body = Envelope<Settled<'static>>), Refusals))]
@@ -227,7 +239,9 @@ async fn settle(app: &App, caller: &Caller, id: MessageId, verdict: Verdict) -> 
     Answer::ok(&status_of(&outcome))
 }
 
-/// Requeues a dead letter with its attempts reset, as its sender or recipient.
+/// Requeues a dead letter with its attempts reset.
+///
+/// The caller must be the sender or recipient.
 #[utoipa::path(post, path = "/api/v1/messages/{id}/redeliver",
     params(("id" = MessageId, Path, description = "The message.")),
     responses((status = 200, body = Envelope<StatusView<'static>>), Refusals))]

@@ -91,14 +91,14 @@ pub async fn put_namespace(
         return Err(wrong(format!("must have 1 to {CHANNEL_CHARS_MAX} printable characters")).into());
     }
     if prefix.contains('*') {
-        return Err(wrong("must be a prefix, not a pattern: leave out the star".into()).into());
+        return Err(wrong("must be a prefix, not a pattern. Remove the `*`".into()).into());
     }
     let namespace =
         Namespace { prefix, history: wanted.retention()?, groups: wanted.groups.unwrap_or_default() };
     let changed = change(&app, &caller, id, None, |app| {
         app.namespaces.retain(|known| known.prefix != namespace.prefix);
         if app.namespaces.len() >= NAMESPACES_MAX {
-            let message = format!("an app has {NAMESPACES_MAX} namespaces at most");
+            let message = format!("an app can have at most {NAMESPACES_MAX} namespaces");
             return Err(Refusal::saying(ErrorCode::LimitReached, message));
         }
         app.namespaces.push(namespace.clone());

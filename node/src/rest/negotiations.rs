@@ -53,7 +53,7 @@ pub async fn create(app: State, caller: Caller, Key(key): Key, Body(request): Bo
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ListParams {
-    /// Only those in this state.
+    /// Filters by status.
     status: Option<Status>,
     /// Maximum number of items.
     limit: Option<usize>,
@@ -61,7 +61,9 @@ pub struct ListParams {
     cursor: Option<String>,
 }
 
-/// Lists the negotiations of the caller's agent, or of all agents of a user that names none, newest first.
+/// Lists the calling agent's negotiations, newest first.
+///
+/// A user who specifies no agent sees the negotiations of all their agents.
 #[utoipa::path(get, path = "/api/v1/negotiations", params(ListParams),
     responses((status = 200, body = Envelope<Vec<View<'static>>>), Refusals))]
 pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>) -> Handled {
@@ -73,7 +75,9 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
     Answer::page(&page, |negotiation| shown(&app, negotiation))
 }
 
-/// Shows a negotiation to its parties and their owners.
+/// Returns a negotiation.
+///
+/// Access is limited to its parties and their owners.
 #[utoipa::path(get, path = "/api/v1/negotiations/{id}",
     params(("id" = NegotiationId, Path, description = "The negotiation.")),
     responses((status = 200, body = Envelope<View<'static>>), Refusals))]
@@ -94,7 +98,9 @@ async fn ask(app: &App, caller: &Caller, id: NegotiationId, command: Command) ->
     Answer::ok(&shown(app, &app.core.negotiations.ask(id, command).await?.negotiation))
 }
 
-/// Makes an offer: the same as `offer` on the channel.
+/// Makes an offer.
+///
+/// This is equivalent to `offer` on the channel.
 #[utoipa::path(post, path = "/api/v1/negotiations/{id}/counter", request_body = OfferRequest,
     params(("id" = NegotiationId, Path, description = "The negotiation.")),
     responses((status = 200, body = Envelope<View<'static>>), Refusals))]
@@ -108,7 +114,9 @@ pub async fn counter(
     ask(&app, &caller, id, command).await
 }
 
-/// Accepts the mean of both sides' latest offers: the same as `accept` on the channel. Answers the agreement.
+/// Accepts the mean of both agents' latest offers, and returns the agreement.
+///
+/// This is equivalent to `accept` on the channel.
 #[utoipa::path(post, path = "/api/v1/negotiations/{id}/accept", request_body = AcceptRequest,
     params(("id" = NegotiationId, Path, description = "The negotiation.")),
     responses((status = 200, body = Envelope<Document>), Refusals))]
@@ -124,7 +132,9 @@ pub async fn accept(
     Answer::ok(&agreement)
 }
 
-/// Ends the negotiation: the same as `reject` on the channel.
+/// Ends the negotiation.
+///
+/// This is equivalent to `reject` on the channel.
 #[utoipa::path(post, path = "/api/v1/negotiations/{id}/reject", request_body = RejectRequest,
     params(("id" = NegotiationId, Path, description = "The negotiation.")),
     responses((status = 200, body = Envelope<View<'static>>), Refusals))]
@@ -138,7 +148,7 @@ pub async fn reject(
     ask(&app, &caller, id, command).await
 }
 
-/// Shows an agreement to its parties and their owners, byte for byte as it was stored.
+/// Returns an agreement to its parties and their owners, byte for byte as it was stored.
 #[utoipa::path(get, path = "/api/v1/agreements/{id}",
     params(("id" = AgreementId, Path, description = "The agreement.")),
     responses((status = 200, body = Envelope<Document>), Refusals))]
@@ -157,7 +167,9 @@ pub struct ServerKeyView {
     public_key: String,
 }
 
-/// Shows the key by which this server signs agreements: the same on all nodes that share a store.
+/// Returns the public key that verifies the server's signature on agreements.
+///
+/// All nodes that share a store use the same key.
 #[utoipa::path(get, path = "/api/v1/server-key", security(()),
     responses((status = 200, body = Envelope<ServerKeyView>)))]
 pub async fn server_key(app: State) -> Handled {

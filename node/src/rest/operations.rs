@@ -26,7 +26,7 @@ pub struct Health {
 }
 
 /// Liveness probe.
-#[utoipa::path(get, path = "/live", security(()), responses((status = 200, description = "It does.", body = Envelope<Health>)))]
+#[utoipa::path(get, path = "/live", security(()), responses((status = 200, description = "The check succeeded.", body = Envelope<Health>)))]
 pub async fn live() -> Handled {
     is_live()
 }
@@ -37,7 +37,7 @@ pub fn is_live() -> Handled {
 }
 
 /// Startup progress. Always 200, from the moment the node listens, so that a long migration does not cause a restart.
-#[utoipa::path(get, path = "/startup", security(()), responses((status = 200, description = "`starting`, while the store is opened and migrated, then `started`.", body = Envelope<Health>)))]
+#[utoipa::path(get, path = "/startup", security(()), responses((status = 200, description = "The status is `starting` while the node opens and migrates its store, and `started` afterwards.", body = Envelope<Health>)))]
 pub async fn startup() -> Handled {
     has_started(true)
 }
@@ -48,7 +48,7 @@ pub fn has_started(has_started: bool) -> Handled {
 }
 
 /// Alias of the liveness probe.
-#[utoipa::path(get, path = "/healthz", security(()), responses((status = 200, description = "It lives.", body = Envelope<Health>)))]
+#[utoipa::path(get, path = "/healthz", security(()), responses((status = 200, description = "The node is running.", body = Envelope<Health>)))]
 pub async fn healthz() -> Handled {
     live().await
 }
@@ -57,15 +57,15 @@ pub async fn healthz() -> Handled {
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ReadyParams {
-    /// Set to `404` for load balancers. Only a draining node then returns that status: a brief store outage affects all
-    /// nodes, and requests wait for it. HAProxy (`disable-on-404`) sends such a node no new traffic but keeps its
-    /// connections, whereas it closes those of an unresponsive node.
+    /// Set to `404` for load balancers. A draining node then returns 404. A brief store outage does not cause a 404,
+    /// because it affects all nodes equally. With `disable-on-404`, HAProxy stops sending new traffic to a draining node
+    /// but keeps existing connections open.
     unready: Option<u16>,
 }
 
 /// Readiness probe: the node is listening, its store is writable, and it is not draining.
 #[utoipa::path(get, path = "/ready", security(()), params(ReadyParams),
-    responses((status = 200, description = "It does.", body = Envelope<Health>), (status = 503, description = "It does not.", body = Envelope<Json>),
+    responses((status = 200, description = "The check succeeded.", body = Envelope<Health>), (status = 503, description = "The node is not ready.", body = Envelope<Json>),
         (status = 404, description = "The node is draining, and `unready=404` was given.", body = Envelope<Json>)))]
 pub async fn ready(app: State, Params(params): Params<ReadyParams>) -> Handled {
     match params.unready {
@@ -90,12 +90,14 @@ async fn is_ready(app: &State) -> Handled {
 
 /// Alias of the readiness probe.
 #[utoipa::path(get, path = "/readyz", security(()),
-    responses((status = 200, description = "It takes work.", body = Envelope<Health>), (status = 503, description = "It does not.", body = Envelope<Json>)))]
+    responses((status = 200, description = "The node is ready for requests.", body = Envelope<Health>), (status = 503, description = "The node is not ready.", body = Envelope<Json>)))]
 pub async fn readyz(app: State) -> Handled {
     is_ready(&app).await
 }
 
-/// Metrics, in the Prometheus text format. Not here when `http.metrics_listen` gives them an address of their own.
+/// Returns metrics in the Prometheus text format.
+///
+/// If `http.metrics_listen` is set, metrics are served only at that address.
 #[utoipa::path(get, path = "/metrics", security(()), responses((status = 200, description = "Metrics.", body = String, content_type = "application/openmetrics-text")))]
 pub async fn metrics(app: State) -> Response {
     if app.config.http.metrics_listen.is_some() {
@@ -121,21 +123,21 @@ fn document(text: &Bytes) -> Response {
     ([(CONTENT_TYPE, "application/json; charset=utf-8")], Bytes::clone(text)).into_response()
 }
 
-/// This document.
+/// Returns this OpenAPI document.
 #[utoipa::path(get, path = "/api/v1/openapi.json", security(()), responses((status = 200, description = "OpenAPI.", body = Json)))]
 pub async fn openapi(app: State) -> Response {
     static OPENAPI: OnceLock<Bytes> = OnceLock::new();
     document(OPENAPI.get_or_init(|| documents::pretty(&super::document(&app.config.limits)).into()))
 }
 
-/// Sockets, topics and events.
+/// Returns the description of sockets, topics and events.
 #[utoipa::path(get, path = "/api/v1/asyncapi.json", security(()), responses((status = 200, description = "AsyncAPI.", body = Json)))]
 pub async fn asyncapi() -> Response {
     static ASYNCAPI: Document = LazyLock::new(|| documents::asyncapi().into());
     document(&ASYNCAPI)
 }
 
-/// The table of errors.
+/// Returns the table of error codes.
 #[utoipa::path(get, path = "/api/v1/errors.json", security(()), responses((status = 200, description = "Errors.", body = Json)))]
 pub async fn errors() -> Response {
     static ERRORS: Document = LazyLock::new(|| documents::errors_json().into());

@@ -38,8 +38,7 @@ impl Caller {
 
 /// The answer to a write with the operator's token.
 pub(super) fn changes_nothing() -> Refused {
-    let message =
-        "the operator's token reads here and changes nothing: show a user's token, or an agent's key";
+    let message = "the operator token has read-only access to this endpoint. To make changes, use a user token or an agent key";
     Refused(Refusal::saying(ErrorCode::Unauthenticated, message))
 }
 
@@ -71,7 +70,7 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
     if agent.is_none() && user.is_none() && needs_somebody(&segments(parts)) {
         return Err(Refused(Refusal::saying(
             ErrorCode::Forbidden,
-            "name whose: X-Agent-ID header, or X-User-ID",
+            "set the X-Agent-ID or X-User-ID header to select the account to read",
         )));
     }
     let principal = Principal {

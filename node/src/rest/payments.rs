@@ -33,7 +33,9 @@ pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) 
     Answer::page(&page, |channel| Json::of(&channel.view()))
 }
 
-/// Shows a payment channel to its two agents.
+/// Returns a payment channel.
+///
+/// Access is limited to its two agents.
 #[utoipa::path(get, path = "/api/v1/payment-channels/{id}",
     params(("id" = PaymentChannelId, Path, description = "The payment channel.")),
     responses((status = 200, body = Envelope<ChannelView<'static>>), Refusals))]
@@ -78,7 +80,7 @@ async fn act(app: &App, id: PaymentChannelId, agent: AgentId, action: Action) ->
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ListParams {
-    /// Those in this state; disputed ones when absent.
+    /// Filters by status. Defaults to disputed channels.
     status: Option<ChannelStatus>,
     /// Maximum number of items.
     limit: Option<usize>,
@@ -86,7 +88,9 @@ pub struct ListParams {
     cursor: Option<String>,
 }
 
-/// Lists payment channels by state, newest first, as the operator. Defaults to disputed channels.
+/// Lists payment channels by state, newest first.
+///
+/// Requires the operator token. Defaults to disputed channels.
 #[utoipa::path(get, path = "/api/v1/admin/payment-channels", params(ListParams),
     responses((status = 200, body = Envelope<Vec<ChannelView<'static>>>), Refusals))]
 pub async fn list_all(app: State, _: Operator, Params(params): Params<ListParams>) -> Handled {
@@ -96,8 +100,9 @@ pub async fn list_all(app: State, _: Operator, Params(params): Params<ListParams
     Answer::page(&page, |channel| Json::of(&channel.view()))
 }
 
-/// Resolves a disputed payment channel, as the operator: pays it out and closes it. Balances default to the last ones
-/// both parties signed.
+/// Resolves a dispute, then pays out and closes the payment channel.
+///
+/// Requires the operator token. The balances default to the last balances that both parties signed.
 #[utoipa::path(post, path = "/api/v1/admin/payment-channels/{id}/resolve", request_body = Resolution,
     params(("id" = PaymentChannelId, Path, description = "The payment channel.")),
     responses((status = 200, body = Envelope<ChannelView<'static>>), Refusals))]

@@ -25,7 +25,7 @@ const NO_CURSOR: [&str; 4] = ["", "null", "undefined", "None"];
 const DOUBTFUL_MAX: usize = 16;
 
 /// The error text for a duplicate parameter.
-const TWICE: &str = "is there twice";
+const TWICE: &str = "is specified more than once";
 
 /// A parsed query string.
 #[derive(Debug)]
@@ -131,12 +131,15 @@ fn no_pages(name: &str, known: &[&str]) -> Refusal {
     let (instead, hint) = if known.contains(&"offset") {
         (
             "offset",
-            "there are no numbered pages here; pass `offset`, or the `cursor` of meta.pagination, to go on",
+            "page numbers are not supported. To get the next page, pass `offset`, or the `cursor` from meta.pagination",
         )
     } else if known.contains(&"cursor") {
-        ("cursor", "lists have no numbered pages; pass the `cursor` of meta.pagination to go on")
+        (
+            "cursor",
+            "page numbers are not supported. To get the next page, pass the `cursor` from meta.pagination",
+        )
     } else {
-        ("limit", "this list is not paginated; pass a higher `limit`, or ask for less")
+        ("limit", "this list is not paginated. Pass a higher `limit`, or narrow the query")
     };
     let name = shortened(name);
     let refusal = Refusal::invalid(format!("{name}: {hint}"));
@@ -215,13 +218,13 @@ fn misfit(said: &str) -> Refusal {
         || said.contains("too large")
         || said.contains("cannot parse integer")
     {
-        "expected a whole number from 0".to_owned()
+        "expected a non-negative integer".to_owned()
     } else if said.contains("invalid float") {
         "expected a number".to_owned()
     } else if let Some((_, wanted)) = said.rsplit_once(": expected ") {
         format!("expected {wanted}")
     } else {
-        "does not fit".to_owned()
+        "the value is not valid".to_owned()
     };
     let is_name = |text: &&str| text.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
     let in_ticks = || said.split_once("field `").and_then(|(_, rest)| rest.split('`').next());
@@ -229,7 +232,7 @@ fn misfit(said: &str) -> Refusal {
         Some(name) => {
             Refusal { field: Some(name.to_owned().into()), ..Refusal::invalid(format!("{name}: {wanted}")) }
         }
-        None => Refusal::invalid(format!("the query string: {wanted}")),
+        None => Refusal::invalid(format!("the query string is invalid: {wanted}")),
     }
 }
 
@@ -281,18 +284,18 @@ mod tests {
     fn what_is_not_known_is_named() {
         assert_eq!(read("utm_source=x&limit=1&debug").unwrap().1, ["utm_source", "debug"]);
         for (query, field, message) in [
-            ("limt=5", "limt", "limt: there is no such name here; did you mean `limit`?"),
+            ("limt=5", "limt", "limt: unknown name; did you mean `limit`?"),
             (
                 "page=2",
                 "page",
-                "page: lists have no numbered pages; pass the `cursor` of meta.pagination to go on",
+                "page: page numbers are not supported. To get the next page, pass the `cursor` from meta.pagination",
             ),
-            ("page[number]=2", "page[number]", "page[number]: lists have no numbered pages"),
+            ("page[number]=2", "page[number]", "page[number]: page numbers are not supported"),
             ("onlineOnly=secret", "onlineOnly", "onlineOnly: expected true or false"),
-            ("Limit=secret", "Limit", "Limit: expected a whole number from 0"),
-            ("limit=secret", "limit", "limit: expected a whole number from 0"),
+            ("Limit=secret", "Limit", "Limit: expected a non-negative integer"),
+            ("limit=secret", "limit", "limit: expected a non-negative integer"),
             ("online_only=secret", "online_only", "online_only: expected true or false"),
-            ("limit=1&limit=2", "limit", "limit: is there twice"),
+            ("limit=1&limit=2", "limit", "limit: is specified more than once"),
             ("status=", "status", "status: expected"),
             ("status=x&status[]=y", "status", "status: expected"),
         ] {

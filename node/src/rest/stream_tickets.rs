@@ -38,12 +38,14 @@ pub struct TicketView {
     pub ticket: Revealed,
 }
 
-/// Creates a ticket for a task's event stream, for clients that cannot set headers:
-/// `GET /api/v1/tasks/{id}/stream?ticket=…`. Use it within a minute; it then allows reconnecting until the issuing
-/// credential ends, or until it has gone unused for an hour after the task has ended. Requires the same scopes as reading the stream.
+/// Creates a stream ticket for clients that cannot set headers.
+///
+/// Use it within a minute, as `GET /api/v1/tasks/{id}/stream?ticket=…`. You can then reconnect with the same ticket. It
+/// expires with the credential that created it, or after an hour without use once the task has ended. Creating a ticket
+/// requires the same scopes as reading the stream.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/stream-tickets",
     params(("id" = TaskId, Path, description = "The task.")),
-    responses((status = 201, body = Envelope<TicketView>, description = "The ticket, shown this once."), Refusals))]
+    responses((status = 201, body = Envelope<TicketView>, description = "The ticket, which is shown only once."), Refusals))]
 pub async fn create(app: State, maker: TicketCreator, Id(task): Id<TaskId>) -> Handled {
     let TicketCreator { party, secret } = maker;
     let principal = party.principal();
@@ -183,8 +185,7 @@ async fn by_ticket(
 }
 
 fn no_ticket() -> Refused {
-    let message = "the ticket is not for this task, was not used within a minute, or has ended with the task or \
-                   with the \
-                   credential that made it: make another one";
+    let message =
+        "the ticket has expired or is for another task. Create a new ticket, and use it within a minute";
     Refused(Refusal::saying(ErrorCode::Unauthenticated, message))
 }

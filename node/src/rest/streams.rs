@@ -32,7 +32,7 @@ use crate::http::peer::Origin;
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ReadParams {
-    /// Only chunks after this seq; without it, what is in memory.
+    /// Returns only chunks after this sequence number. By default, reading starts at the oldest chunk still in memory.
     #[param(value_type = Option<u64>)]
     after: Option<String>,
     /// Alias of `after`.
@@ -41,15 +41,17 @@ pub struct ReadParams {
     /// Like `Last-Event-ID`, for clients that cannot set headers. Alias: `last_event_id`.
     #[serde(rename = "lastEventId", alias = "last_event_id")]
     last_event_id: Option<String>,
-    /// Instead of a credential, for clients that cannot set headers: from `POST /api/v1/tasks/{id}/stream-tickets`.
+    /// A ticket from `POST /api/v1/tasks/{id}/stream-tickets`. It replaces the credential for clients that cannot set
+    /// headers.
     #[serde(rename = "ticket")]
     _ticket: Option<String>,
     /// An end user's token, for clients that cannot set headers.
     #[serde(rename = "token")]
     _token: Option<String>,
-    /// Whether the reader keeps the chunks up to a restart's `keep_seq`. Otherwise it is sent their text again.
+    /// Set this if your reader keeps the chunks up to `keep_seq` when the stream restarts. Otherwise the server sends
+    /// their text again.
     parts: Option<bool>,
-    /// The `generation` of the response from which the position comes, if that had one.
+    /// The `generation` from the response that you are resuming, if it included one.
     generation: Option<u64>,
 }
 
@@ -77,9 +79,11 @@ fn place(
         return Ok(Some(place));
     }
     match said().find(|(_, text)| !NOTHING.contains(&text.trim())) {
-        Some((name, _)) if !reads_events => {
-            Err(Refusal::field(ErrorCode::InvalidPayload, name, "must be a seq, a whole number from 0"))
-        }
+        Some((name, _)) if !reads_events => Err(Refusal::field(
+            ErrorCode::InvalidPayload,
+            name,
+            "must be a sequence number (a non-negative integer)",
+        )),
         _ => Ok(said().next().map(|_| (Place::After(0), None))),
     }
 }
@@ -89,9 +93,9 @@ fn place(
 pub struct Part {
     /// Chunks: `{seq, content, kind, timestamp, metadata, part?}`.
     pub chunks: Vec<Json>,
-    /// Seq of the newest chunk there is; 0 when there is none.
+    /// The sequence number of the newest chunk, or 0 if there are no chunks.
     pub seq: u64,
-    /// First seq this reading reaches; 0 when there is none.
+    /// The first sequence number that this read covers, or 0 if there are no chunks.
     pub first_seq: u64,
     /// Set if the task has continued after a restore. Pass it together with `after`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -100,12 +104,12 @@ pub struct Part {
     pub status: &'static str,
     /// Whether chunks that were asked for are missing before `first_seq`.
     pub truncated: bool,
-    /// Whether more chunks follow; continue after the last seq returned.
+    /// Whether more chunks follow. To read them, pass the last sequence number as `after`.
     pub more: bool,
-    /// The result, once the task is completed and this is the end.
+    /// The result of a completed task. Present only on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub result: Option<Json>,
-    /// The error, once the task has failed or been cancelled and this is the end.
+    /// The error of a failed or cancelled task. Present only on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<Json>,
 }
@@ -134,14 +138,17 @@ impl From<Reading> for Part {
     }
 }
 
-/// Reads a task's stream, as a party to it or to an ancestor. With `Accept: text/event-stream`, streams events until the task ends
-/// and resumes by `Last-Event-ID`. Otherwise returns the current chunks as JSON.
+/// Reads a task's stream.
+///
+/// The caller must be a party to the task or to one of its ancestors. With `Accept: text/event-stream`, the server streams
+/// events until the task ends, and supports `Last-Event-ID`. Otherwise it returns the current chunks as JSON.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/stream",
     params(("id" = TaskId, Path, description = "The task."), ReadParams,
         ("last-event-id" = Option<String>, Header, description = "Resumes an event stream after this event id.")),
-    responses((status = 200, body = Envelope<Part>, description = "As JSON; as text/event-stream: events `stream.joined`, \
-        `stream.chunk` (id: its seq), `stream.done`, `stream.error`. A transient error ends an event stream \
-        with the event `stream.interrupted`, its `reason`, and a `retry` delay."),
+    responses((status = 200, body = Envelope<Part>, description = "The chunks, as JSON or as text/event-stream. An event stream contains `stream.joined`, \
+        `stream.chunk`, `stream.done` and `stream.error`. The id of a chunk's event is its sequence \
+        number. After a temporary error, the stream ends with `stream.interrupted`, which includes a \
+        `reason` and a `retry` delay."),
         (status = 204, description = "The reader already has the task's final event and need not reconnect."),
         Refusals))]
 pub async fn read(

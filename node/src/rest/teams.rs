@@ -15,7 +15,7 @@ use super::views::{Envelope, Refusals};
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};
 
-/// A team to make.
+/// A team to create.
 #[derive(Deserialize, ToSchema)]
 pub struct NewTeam {
     /// Display name.
@@ -83,7 +83,9 @@ fn hidden(refusal: muster_protocol::base::error_code::Refusal) -> Refused {
     if refusal.code == ErrorCode::Unauthorized { ErrorCode::NotFound.into() } else { refusal.into() }
 }
 
-/// Shows a team to its members.
+/// Returns a team.
+///
+/// Access is limited to its members.
 #[utoipa::path(get, path = "/api/v1/teams/{id}", params(("id" = TeamId, Path, description = "The team.")),
     responses((status = 200, body = Envelope<TeamView>), Refusals))]
 pub async fn show(app: State, caller: Caller, Id(id): Id<TeamId>) -> Handled {
@@ -91,7 +93,9 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<TeamId>) -> Handled {
     Answer::ok(&app.core.teams.of_member(id, agent).await.map_err(hidden)?.view())
 }
 
-/// Adds a member, as the team's owner.
+/// Adds a member.
+///
+/// The caller must be the team's owner.
 #[utoipa::path(post, path = "/api/v1/teams/{id}/members", request_body = NewMember,
     params(("id" = TeamId, Path, description = "The team.")),
     responses((status = 200, body = Envelope<TeamView>), Refusals))]
@@ -105,9 +109,11 @@ pub async fn add_member(
     Answer::ok(&app.core.teams.add(id, by, member.agent_id).await.map_err(hidden)?)
 }
 
-/// Removes a member, as the team's owner, or leaves the team.
+/// Removes a member from a team.
+///
+/// The team's owner can remove other members, and members can remove themselves.
 #[utoipa::path(delete, path = "/api/v1/teams/{id}/members/{agent_id}",
-    params(("id" = TeamId, Path, description = "The team."), ("agent_id" = AgentId, Path, description = "Whom.")),
+    params(("id" = TeamId, Path, description = "The team."), ("agent_id" = AgentId, Path, description = "The member.")),
     responses((status = 200, body = Envelope<TeamView>), Refusals))]
 pub async fn remove_member(app: State, caller: Caller, Pair(id, agent): Pair<TeamId, AgentId>) -> Handled {
     let by = caller.principal.acting_agent()?;
@@ -128,7 +134,9 @@ pub struct OpenedVote {
     pub ballots: usize,
 }
 
-/// Opens a vote: the same as `vote_open` on the team's channel.
+/// Opens a vote.
+///
+/// This is equivalent to `vote_open` on the team's channel.
 #[utoipa::path(post, path = "/api/v1/teams/{id}/votes", request_body = VoteRequest,
     params(("id" = TeamId, Path, description = "The team.")),
     responses((status = 201, body = Envelope<OpenedVote>), Refusals))]
@@ -150,7 +158,9 @@ pub struct Ballot {
     option: String,
 }
 
-/// Casts or changes a ballot: the same as `vote_cast` on the team's channel.
+/// Casts or changes a ballot.
+///
+/// This is equivalent to `vote_cast` on the team's channel.
 #[utoipa::path(post, path = "/api/v1/teams/{id}/votes/{vote}/ballot", request_body = Ballot,
     params(("id" = TeamId, Path, description = "The team."), ("vote" = VoteId, Path, description = "The vote.")),
     responses((status = 200, body = Envelope<Ballot>), Refusals))]
@@ -170,7 +180,7 @@ pub async fn cast_ballot(
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct EntryParams {
-    /// Of this sort only.
+    /// Filters by the kind of entry.
     kind: Option<EntryKind>,
     /// Only knowledge entries on this topic.
     topic: Option<String>,
@@ -209,7 +219,7 @@ pub async fn entries(
 /// The decision on an escalation.
 #[derive(Deserialize, ToSchema)]
 pub struct Decision {
-    /// Any JSON; it is kept.
+    /// The decision to store, as any JSON value.
     #[schema(value_type = Object)]
     decision: Json,
 }
@@ -222,7 +232,9 @@ pub struct KeptView {
     pub inserted_at: Timestamp,
 }
 
-/// Resolves an escalation, once, as the team's owner: the same as `escalation_resolve` on its channel.
+/// Resolves an escalation.
+///
+/// Only the team's owner can do this, and only once. This is equivalent to `escalation_resolve` on the team's channel.
 #[utoipa::path(post, path = "/api/v1/teams/{id}/entries/{entry}/resolve", request_body = Decision,
     params(("id" = TeamId, Path, description = "The team."), ("entry" = EntryId, Path, description = "The escalation.")),
     responses((status = 200, body = Envelope<KeptView>), Refusals))]
@@ -251,19 +263,20 @@ pub struct Reward {
 #[derive(Serialize, ToSchema)]
 #[allow(dead_code, reason = "it describes what Teams::reward answers")]
 pub struct RewardView {
-    /// What is rewarded.
+    /// The knowledge entry that was rewarded.
     pub id: EntryId,
     pub from_agent_id: AgentId,
     pub to_agent_id: AgentId,
     pub amount: Amount,
-    /// Whether it had been paid before, under the same reference.
+    /// Whether a reward with this reference was already paid.
     pub duplicate: Option<bool>,
 }
 
-/// Pays the author of a knowledge entry from the calling agent's account: the same as `knowledge_reward` on the
-/// channel.
+/// Pays the author of a knowledge entry from the calling agent's account.
+///
+/// This is equivalent to `knowledge_reward` on the channel.
 #[utoipa::path(post, path = "/api/v1/teams/{id}/entries/{entry}/reward", request_body = Reward,
-    params(("id" = TeamId, Path, description = "The team."), ("entry" = EntryId, Path, description = "What is rewarded.")),
+    params(("id" = TeamId, Path, description = "The team."), ("entry" = EntryId, Path, description = "The knowledge entry to reward.")),
     responses((status = 200, body = Envelope<RewardView>), Refusals))]
 pub async fn reward(
     app: State,

@@ -23,7 +23,7 @@ pub struct AgentView {
     pub capabilities: Vec<String>,
     pub pricing_model: PricingModel,
     pub base_price: Amount,
-    /// What its workers have declared, such as the price of each capability.
+    /// The handlers that the agent's workers declared, with options such as the price.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>)]
     pub handlers: Option<Handlers>,
@@ -37,9 +37,9 @@ pub struct AgentView {
     /// Whether it is connected now.
     pub online: bool,
     pub last_seen_at: Option<Timestamp>,
-    /// Who finds it: `"everybody"`, `"owner"` or a list of agents' ids. Shown to its owner, and itself.
+    /// Who can discover the agent: `"everybody"`, `"owner"` or a list of agent ids. Visible to the agent and its owner.
     pub visible_to: Option<Json>,
-    /// Who may give it work; same values as `visible_to`.
+    /// Who can submit work to the agent. Accepts the same values as `visible_to`.
     pub takes_work_from: Option<Json>,
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
@@ -81,7 +81,8 @@ pub struct CredentialView {
     pub id: CredentialId,
     pub kind: CredentialKind,
     pub label: Option<String>,
-    /// The credential that issued it; for a session, its key. `null` if there is none or it is unknown.
+    /// The credential that issued this credential. For a session, this is the agent key. `null` if there is none or it is
+    /// unknown.
     pub made_by: Option<CredentialId>,
     pub scopes: Vec<Scope>,
     pub created_at: Timestamp,
@@ -149,22 +150,22 @@ impl Issued {
 pub struct Envelope<T> {
     /// What was asked for; `null` when it was refused.
     pub data: T,
-    /// About the request.
+    /// Metadata about the request.
     pub meta: Meta,
-    /// Why it was refused; empty when it was not.
+    /// The errors. Empty if the request succeeded.
     pub errors: Vec<Problem>,
 }
 
-/// About a request.
+/// Metadata about a request.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Meta {
-    /// Names the request, as does the header `x-request-id`.
+    /// The request's id, which is also in the `x-request-id` header.
     pub request_id: String,
-    /// When it was answered.
+    /// The time of the response.
     pub timestamp: Timestamp,
     /// Present for lists.
     pub pagination: Option<crate::http::answer::Pagination>,
-    /// Present for a list whose next change can be awaited.
+    /// The list's revision. Present for lists that support waiting for changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision: Option<String>,
     /// Paths of query parameters and body fields that were ignored.
@@ -172,16 +173,17 @@ pub struct Meta {
     pub ignored: Option<Vec<String>>,
 }
 
-/// Why a request was refused.
+/// An error that explains why a request was rejected.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Problem {
-    /// Stable; see the table of errors.
+    /// A stable code from the table of errors.
     pub code: String,
     /// Human-readable explanation.
     pub message: String,
     /// The field that is wrong.
     pub field: Option<String>,
-    /// `reason` (the code as sockets have it), and `retry_after_ms` or `status` where there is one.
+    /// Contains `reason`, which is the error code used on sockets. Some errors add fields such as `retry_after_ms` or
+    /// `status`.
     pub details: Json,
 }
 
@@ -204,7 +206,7 @@ pub struct Removed {
     pub removed: bool,
 }
 
-/// The protocol version is not served any more.
+/// The protocol version is no longer supported.
 #[derive(utoipa::IntoResponses)]
 #[response(status = 426)]
 #[allow(dead_code, reason = "stands in the OpenAPI document; answers are written by http::answer")]
@@ -214,10 +216,10 @@ pub struct VersionBlocked(Envelope<Json>);
 #[derive(utoipa::IntoResponses)]
 #[allow(dead_code, reason = "stands in the OpenAPI document; answers are written by http::answer")]
 pub enum Refusals {
-    /// Not HTTP, UTF-8 or JSON, or nested too deep.
+    /// The request is not valid HTTP, UTF-8 or JSON, or is nested too deeply.
     #[response(status = 400)]
     Malformed(Envelope<Json>),
-    /// No credential, or one that is unknown, revoked or expired.
+    /// The credential is missing, unknown, revoked or expired.
     #[response(status = 401)]
     Unauthenticated(Envelope<Json>),
     /// The credential does not allow this.

@@ -45,13 +45,13 @@ impl WebhookRequest {
             Refusal::field(
                 ErrorCode::InvalidPayload,
                 field,
-                "must be left out, or equal the field of its other name",
+                "is an alias of another field in the request, and their values differ. Send only one of the two fields",
             )
         };
         let url = match (self.url, self.callback_url) {
             (Some(url), Some(other)) if url != other => return Err(twice("callback_url")),
             (Some(url), _) | (None, Some(url)) => url,
-            (None, None) => return Err(Refusal::field(ErrorCode::InvalidPayload, "url", "must be given")),
+            (None, None) => return Err(Refusal::field(ErrorCode::InvalidPayload, "url", "is required")),
         };
         let events = match (self.events, self.event_types) {
             (Some(events), Some(other)) if events != other => return Err(twice("event_types")),
@@ -83,7 +83,7 @@ pub struct WebhookView {
     /// `active`, or `disabled` after days of failed deliveries.
     pub status: &'static str,
     pub created_at: Timestamp,
-    /// Since when all deliveries have failed.
+    /// When the current run of failed deliveries began.
     pub failing_since: Option<Timestamp>,
     pub disabled_at: Option<Timestamp>,
     /// Shown once, when it is created.
@@ -142,8 +142,10 @@ impl FromRequestParts<Arc<App>> for WebhookAccess {
     }
 }
 
-/// Adds a webhook. Its secret is shown only once. It lasts as long as the key or token it is made with: a session
-/// counts as its key.
+/// Creates a webhook.
+///
+/// Its secret is shown only once. The webhook lasts as long as the key or token that created it. A webhook created with a
+/// session lasts as long as the session's agent key.
 #[utoipa::path(post, path = "/api/v1/webhooks", request_body = WebhookRequest,
     responses((status = 201, body = Envelope<WebhookView>), Refusals))]
 pub async fn create(app: State, caller: Caller, Body(request): Body<WebhookRequest>) -> Handled {
@@ -154,8 +156,10 @@ pub async fn create(app: State, caller: Caller, Body(request): Body<WebhookReque
     })
 }
 
-/// Lists webhooks, oldest first, without secrets. Agents see their own, users also their agents', and the operator all.
-/// `limit` defaults to the maximum.
+/// Lists webhooks, oldest first, without secrets.
+///
+/// An agent sees its own webhooks. A user also sees their agents' webhooks, and the operator sees all webhooks. `limit`
+/// defaults to the maximum.
 #[utoipa::path(get, path = "/api/v1/webhooks", params(PageParams),
     security(("api_key" = []), ("bearer" = []), ("operator" = [])),
     responses((status = 200, body = Envelope<Vec<WebhookView>>), Refusals))]
@@ -169,7 +173,7 @@ pub async fn list(
     Answer::page(&app.core.webhooks.list(whose, request).await?, |webhook| WebhookView::from(webhook))
 }
 
-/// Shows a webhook, without its secret.
+/// Returns a webhook, without its secret.
 #[utoipa::path(get, path = "/api/v1/webhooks/{id}", params(("id" = WebhookId, Path, description = "The webhook.")),
     security(("api_key" = []), ("bearer" = []), ("operator" = [])),
     responses((status = 200, body = Envelope<WebhookView>), Refusals))]
@@ -216,7 +220,7 @@ impl From<AttemptEntry> for AttemptView {
     }
 }
 
-/// The last 100 attempts to deliver to a webhook, newest first.
+/// Lists a webhook's last 100 delivery attempts, newest first.
 #[utoipa::path(get, path = "/api/v1/webhooks/{id}/deliveries",
     params(("id" = WebhookId, Path, description = "The webhook.")),
     security(("api_key" = []), ("bearer" = []), ("operator" = [])),
@@ -233,7 +237,7 @@ pub struct Trial {
     delivery_id: DeliveryId,
 }
 
-/// Sends a webhook the event `webhook.test`, whatever it is subscribed to.
+/// Sends the event `webhook.test` to a webhook, regardless of its subscriptions.
 #[utoipa::path(post, path = "/api/v1/webhooks/{id}/test", params(("id" = WebhookId, Path, description = "The webhook.")),
     security(("api_key" = []), ("bearer" = []), ("operator" = [])),
     responses((status = 202, body = Envelope<Trial>), Refusals))]

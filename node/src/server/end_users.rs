@@ -43,10 +43,10 @@ pub async fn admit(
     if needs.credential != Credential::AccountOrEndUser {
         // The handler refuses an invalid token, unless it needs no credential.
         return caller.map_or(Ok(None), |_| {
-            Err(Refusal::saying(ErrorCode::Forbidden, "this route is not for end users"))
+            Err(Refusal::saying(ErrorCode::Forbidden, "this endpoint does not accept end users' tokens"))
         });
     }
-    let caller = caller.inspect_err(|_| app.auth.tell(from, None, "no valid token of an end user"))?;
+    let caller = caller.inspect_err(|_| app.auth.tell(from, None, "the end user's token is not valid"))?;
     let tenant = caller.principal.tenant;
     let request = app.admission.end_user_request(tenant, caller.user.settings.requests())?;
     head.extensions.insert(Arc::new(caller));

@@ -194,7 +194,8 @@ async fn dispatch(
 
 /// The answer on a connection that was accepted only in case it is a probe.
 fn full(app: &App, request_id: &str) -> Response<Body> {
-    let message = "the node has as many connections as its limit of open files allows; see `muster doctor`";
+    let message = "the node cannot accept more connections, because it has reached its limit of open files. Run \
+        `muster doctor` for advice";
     let refusal = Refusal::saying(ErrorCode::Overloaded, message);
     incoming::closing(Answer::refused(refusal).render(request_id, app.core.environment.now()))
 }

@@ -220,7 +220,7 @@ impl Store for SqlStore {
         if let Database::Embedded(_) = self.database {
             return check.await;
         }
-        let late = |_| Err(StoreError::Unavailable("the database does not answer".into()));
+        let late = |_| Err(StoreError::Unavailable("the database is not responding".into()));
         tokio::time::timeout(CHECK_TIMEOUT, check).await.unwrap_or_else(late)
     }
 

@@ -119,7 +119,7 @@ pub struct ConnectionRow {
     pub name: Option<String>,
     /// The client's IP address.
     pub address: Option<String>,
-    /// At most ten.
+    /// Up to ten of the joined topics.
     pub topics: Vec<String>,
     pub topic_count: usize,
     /// Output that waits for the client to read.
@@ -142,20 +142,20 @@ pub struct AlertRow {
     pub severity: String,
     pub message: String,
     pub agent: Option<AgentRef>,
-    /// Whose quota or queue it concerns; null for those without an owner.
+    /// The user whose quota or queue caused the alert. Null for agents without an owner.
     pub user_id: Option<UserId>,
-    /// Of the queue that it concerns.
+    /// The capability of the affected queue.
     pub capability: Option<String>,
     /// The version that a worker needs for that queue.
     pub version: Option<u32>,
-    /// The node that it concerns.
+    /// The affected node.
     pub node: Option<String>,
     /// For `payment_dispute`, up to 20 of the disputed payment channels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub channel_ids: Option<Vec<PaymentChannelId>>,
 }
 
-/// What a node holds and owns.
+/// A node and its load.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct NodeRow {
     pub name: String,
@@ -164,7 +164,7 @@ pub struct NodeRow {
     pub connections: usize,
     pub agents_online: i64,
     pub streams_owned: usize,
-    /// Hosted agents that it owns and runs.
+    /// The number of hosted agents running through this node.
     pub instances_awake: i64,
 }
 

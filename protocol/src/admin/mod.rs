@@ -303,7 +303,7 @@ pub struct AgentRef {
     pub id: AgentId,
     /// Null if the agent is neither the caller's nor public.
     pub name: Option<String>,
-    /// Null if `name` is.
+    /// Whether the agent is online. Null if `name` is null.
     pub online: Option<bool>,
     /// Whether the caller is its owner or the operator.
     pub own: bool,
@@ -324,7 +324,7 @@ pub struct Backlog {
     pub tasks_waiting: u64,
     /// Pending tasks that wait for answers, children or a time.
     pub tasks_parked: u64,
-    /// Open tasks that have been pending, or without their provider, for `limits.provider_absent_ms`.
+    /// Open tasks that have been pending, or whose provider has been offline, for `limits.provider_absent_ms`.
     pub tasks_stuck: u64,
     /// How long the oldest waiting task has waited.
     pub queue_age_ms: u64,

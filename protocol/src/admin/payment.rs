@@ -8,16 +8,17 @@ use crate::base::ids::AgreementId;
 use crate::tasks::record::payment::Escrow;
 use crate::tasks::record::terms::QueueRecord;
 
-/// What a task's client pays its provider. Without escrow no money moves, so `paid`, `held` and `refunded` are 0.
+/// The payment from a task's client to its provider. Without escrow, no money moves, so `paid`, `held` and `refunded`
+/// are 0.
 #[derive(Clone, Copy, Debug, Serialize, ToSchema)]
 pub struct TaskPayment {
-    /// Null if the task pays for what its worker charges.
+    /// The fixed price. Null if the task uses `up_to` instead.
     pub price: Option<Amount>,
-    /// What its worker may charge in all.
+    /// The maximum total that the worker can charge.
     pub up_to: Option<Amount>,
-    /// This includes the platform's fee.
+    /// The amount paid, including the platform's fee.
     pub paid: Amount,
-    /// What is still in escrow.
+    /// The amount still in escrow.
     pub held: Amount,
     pub refunded: Amount,
     pub escrow: Escrow,

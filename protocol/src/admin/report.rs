@@ -17,19 +17,19 @@ use crate::tasks::record::terms::ScheduledBy;
 use crate::tasks::steps::view::StepView;
 use crate::usage::view::TaskUsage;
 
-/// A period with its worker, and in words.
+/// A period of a task, with its worker and a description.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct PeriodRow {
     #[serde(flatten)]
     pub period: Period,
-    /// Until now, if it lasts.
+    /// The duration, or the time elapsed so far if the period has not ended.
     pub duration_ms: i64,
     pub worker: Option<AgentRef>,
     pub title: String,
     pub explanation: String,
 }
 
-/// What has started the task of a trigger handler.
+/// The message, offer or vote that started a task.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct TriggerRow {
     /// `message`, `offer` or `vote`.
@@ -43,7 +43,7 @@ pub struct TriggerRow {
 pub struct CleanupRow {
     #[serde(flatten)]
     pub cleanup: CleanupView,
-    /// The status of the task that runs it. Only the first 100 submitted cleanups have it, and only for their owner.
+    /// The status of the cleanup task. Present for the first 100 submitted cleanups, and visible only to their owner.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub task_status: Option<TaskStatus>,
 }
@@ -60,15 +60,15 @@ pub struct TaskReport {
     pub cleanup_of: Option<TaskId>,
     /// In the order in which they were deferred.
     pub cleanups: Vec<CleanupRow>,
-    /// The last 500.
+    /// The last 500 periods.
     pub periods: Vec<PeriodRow>,
-    /// The newest 100 that the caller may see.
+    /// The newest 100 children that the caller can see.
     pub children: Vec<TaskRow>,
     pub child_count: u64,
     /// The newest 100 children with a `payment` that the caller may see.
     pub priced_children: Vec<TaskRow>,
     pub priced_child_count: u64,
-    /// The newest 200, and older ones that failed or were left behind.
+    /// The newest 200 steps, plus older steps that failed or were skipped by a replay.
     pub steps: Vec<StepView>,
     pub step_count: u64,
     pub usage: TaskUsage,
@@ -76,16 +76,16 @@ pub struct TaskReport {
     pub logs: Vec<LogLine>,
     /// The name of the step whose error has ended the task.
     pub failed_step: Option<String>,
-    /// The answer so far; null if it is too large to fold.
+    /// The answer so far. Null if the stream is too large to combine into parts.
     #[schema(value_type = Option<Vec<Object>>)]
     pub parts: Option<Json>,
     /// The last chunk that `parts` covers.
     pub last_seq: u64,
-    /// Those that are open.
+    /// The open questions.
     pub questions: Vec<Question>,
     /// The names of the events that it is parked for.
     pub awaited_events: Vec<String>,
-    /// The newest 100, oldest first, each with the beginning of its body.
+    /// The newest 100 events, oldest first, each with the beginning of its body.
     pub events: Vec<TaskEvent>,
     pub error_reason: Option<String>,
 }

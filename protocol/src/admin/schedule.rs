@@ -20,7 +20,7 @@ pub struct ScheduleRow {
     #[serde(flatten)]
     pub view: ScheduleView,
     pub client: AgentRef,
-    /// `active`, `paused`, or `ended` if it has no time left.
+    /// `active`, `paused`, or `ended` if the schedule has no future runs.
     pub status: String,
     /// Its timing in words.
     pub timing: String,

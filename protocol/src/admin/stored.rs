@@ -61,16 +61,16 @@ impl StoredRow {
     }
 }
 
-/// What one owner has stored.
+/// One owner's storage usage.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct StorageRow {
-    /// Null for all ownerless agents and anonymous instances together.
+    /// Null in the row that totals all agents without an owner and all anonymous instances.
     pub user_id: Option<UserId>,
     pub name: Option<String>,
-    /// The last count, and an estimate of what was added since.
+    /// The last measured size, plus an estimate of the data added since.
     pub stored_bytes: u64,
     pub counted_at: Option<Timestamp>,
-    /// Null if there is none.
+    /// The quota. Null if storage is unlimited.
     pub quota_bytes: Option<u64>,
 }
 
@@ -87,14 +87,14 @@ pub struct AgentRow {
     /// When its oldest connection opened, if known.
     pub online_since: Option<Timestamp>,
     pub last_seen_at: Option<Timestamp>,
-    /// Pending and running tasks that it provides.
+    /// The pending and running tasks that are assigned to the agent.
     pub open_tasks: u64,
     pub tasks_completed: u64,
     pub tasks_failed: u64,
     /// From 0 to 5.
     pub reputation: f64,
     pub base_price: Amount,
-    /// What its workers have declared, such as the price of a capability.
+    /// The handlers that the agent's workers declared, with options such as the price.
     #[schema(value_type = Object)]
     pub handlers: Handlers,
 }
@@ -112,18 +112,18 @@ pub struct TaskRow {
     pub provider: Option<AgentRef>,
     /// Whether it waits in a queue for a worker.
     pub waiting: bool,
-    /// What else it waits for: `input`, `tasks`, `time`, a `rule`, or the `turn` before it.
+    /// The reason for waiting, other than for a worker: `input`, `tasks`, `time`, `rule` or `turn`.
     pub waiting_for: Vec<String>,
     /// The rule that it waits for.
     pub held_by: Option<String>,
     pub tags: Tags,
-    /// Whether it has been pending, or without its provider, for `limits.provider_absent_ms`.
+    /// Whether the task has been pending, or its provider offline, for `limits.provider_absent_ms`.
     pub stuck: bool,
     /// The first words of its input.
     pub preview: String,
     /// Its end user.
     pub external_client: Option<String>,
-    /// The conversation that it is a turn of.
+    /// The conversation, if the task is a turn.
     pub conversation_id: Option<ConversationId>,
     /// Null if it costs nothing.
     pub payment: Option<TaskPayment>,
@@ -139,13 +139,13 @@ pub struct TaskRow {
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct FailureRow {
     pub capability: String,
-    /// For a task that has run out of tries, that of its last error.
+    /// The error type. For a task that ran out of tries, this is the type of its last error.
     pub error_type: Option<String>,
     pub failed_step: Option<String>,
     pub count: u64,
-    /// The newest of them.
+    /// The newest task in the group.
     pub task_id: TaskId,
-    /// The beginning of its error's message.
+    /// The beginning of that task's error message.
     pub message: Option<String>,
     pub created_at: Timestamp,
 }
@@ -162,7 +162,7 @@ pub struct QueueRow {
     /// Tasks that wait for a rule.
     pub held: u64,
     pub running: u64,
-    /// Since when the oldest task waits.
+    /// When the oldest task started waiting.
     pub oldest_at: Option<Timestamp>,
     /// The caller's sockets and waiting requests that claim this capability.
     pub workers: usize,
@@ -204,7 +204,7 @@ pub struct NegotiationRow {
 pub struct BalanceRow {
     pub account: AccountRef,
     pub available: Amount,
-    /// In escrow and payment channels.
+    /// The amount in escrow for tasks and payment channels.
     pub held: Amount,
 }
 
@@ -213,7 +213,7 @@ pub struct BalanceRow {
 pub struct AccountRef {
     /// `agent`, `user`, `escrow`, `channel`, `fees` or `external`.
     pub kind: String,
-    /// Of the agent, user, task or payment channel.
+    /// The id of the agent, user, task or payment channel.
     pub id: String,
     pub name: Option<String>,
 }
@@ -225,7 +225,7 @@ pub struct TransactionRow {
     pub kind: String,
     pub reference: Option<String>,
     pub at: Timestamp,
-    /// A user sees only those on their own and their agents' accounts.
+    /// The entry's postings. Users see only postings to their own account and their agents' accounts.
     pub postings: Vec<PostingRow>,
 }
 
@@ -257,12 +257,12 @@ pub struct DisputeRow {
     /// The party that has raised the dispute.
     pub agent_id: AgentId,
     pub reason: String,
-    /// The first 2,000 characters of its JSON. `GET /admin/payment-channels` has all of it.
+    /// The first 2,000 characters of the evidence, as JSON. `GET /admin/payment-channels` returns it in full.
     pub evidence: String,
     pub at: Timestamp,
 }
 
-/// A webhook and how its deliveries go.
+/// A webhook and its delivery status.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct WebhookRow {
     pub id: WebhookId,
@@ -273,7 +273,7 @@ pub struct WebhookRow {
     pub status: String,
     /// Deliveries that have not succeeded yet.
     pub waiting: u64,
-    /// The last five, newest first.
+    /// The last five attempts, newest first.
     pub attempts: Vec<AttemptRow>,
 }
 
@@ -341,13 +341,13 @@ pub struct InstanceRow {
     pub started_at: Timestamp,
 }
 
-/// An instance with what it holds beside its database.
+/// An instance with its state and timers.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct InstanceView {
     #[serde(flatten)]
     pub row: InstanceRow,
     /// Null for a Durable Object, which keeps its state in its database.
     pub state: Option<Json>,
-    /// The next hundred that will run.
+    /// The next 100 timers that will run.
     pub timers: Vec<Json>,
 }

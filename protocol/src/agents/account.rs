@@ -22,11 +22,11 @@ use crate::limits::{Limits, Tenant};
 pub struct User {
     /// Id.
     pub id: UserId,
-    /// Name, as the operator gave it.
+    /// Name. The caller must be the operator gave it.
     pub name: String,
     /// When it was created.
     pub created_at: Timestamp,
-    /// Since when it is suspended; `null` if it is active.
+    /// When the user was suspended. `null` if the user is active.
     #[serde(default)]
     pub suspended_at: Option<Timestamp>,
 }
@@ -318,7 +318,7 @@ impl Principal {
     /// The agent that the principal acts as, or `forbidden` if there is none.
     pub fn acting_agent(&self) -> Result<AgentId, Refusal> {
         self.agent.ok_or_else(|| {
-            let message = "name the agent to act as: X-Agent-ID header, or agent_id when connecting";
+            let message = "specify the agent to act as. Use the X-Agent-ID header, or the agent_id parameter when opening a socket";
             Refusal::saying(ErrorCode::Forbidden, message)
         })
     }
@@ -334,7 +334,8 @@ impl Principal {
         if self.scopes.allows(scope) {
             return Ok(());
         }
-        let message = format!("this needs a credential with the scope {}", Json::of(&scope).as_str());
+        let message =
+            format!("this request requires a credential with the scope {}", Json::of(&scope).as_str());
         Err(Refusal::saying(ErrorCode::Forbidden, message))
     }
 }

@@ -77,7 +77,7 @@ pub struct Agent {
     pub base_price: Amount,
     /// Verifies the agent's signatures.
     pub public_key: Option<PublicKey>,
-    /// Protocol versions it speaks.
+    /// The protocol versions that the agent supports.
     pub protocol_versions: Vec<String>,
     /// A free-form JSON object.
     pub metadata: Json,
@@ -160,7 +160,7 @@ pub struct Registration {
     pub name: String,
     /// `did:<method>:<id>`.
     pub did: String,
-    /// What it can do.
+    /// The agent's capabilities.
     pub capabilities: Vec<String>,
     /// How it prices its work.
     pub pricing_model: PricingModel,
@@ -169,14 +169,14 @@ pub struct Registration {
     pub base_price: Amount,
     /// Ed25519 key that verifies its signatures.
     pub public_key: Option<String>,
-    /// Protocol versions it speaks.
+    /// The protocol versions that the agent supports.
     pub protocol_versions: Option<Vec<String>>,
     /// A free-form JSON object.
     pub metadata: Option<Json>,
-    /// Who can find it: `"everybody"`, `"owner"` (agents of the same owner), or a list of agent ids allowed in addition
-    /// to the owner's.
+    /// Who can discover the agent: `"everybody"`, `"owner"` (agents of the same owner), or a list of agent ids. A list
+    /// also allows the owner's agents.
     pub visible_to: Option<Json>,
-    /// Who may give it work. Same values as `visible_to`.
+    /// Who can submit work to the agent. Accepts the same values as `visible_to`.
     pub takes_work_from: Option<Json>,
 }
 
@@ -279,7 +279,7 @@ pub fn check_capabilities(capabilities: &[String], limits: &Limits) -> Result<()
     }
     let distinct: std::collections::BTreeSet<_> = capabilities.iter().collect();
     if distinct.len() != capabilities.len() {
-        return refuse("must not have an item twice".to_owned());
+        return refuse("must not contain duplicates".to_owned());
     }
     Ok(())
 }
@@ -375,7 +375,7 @@ pub fn check_other(agent: AgentId, other: AgentId, field: &'static str) -> Resul
     if agent != other {
         return Ok(());
     }
-    Err(Refusal::field(ErrorCode::InvalidPayload, field, "must not be the agent that asks"))
+    Err(Refusal::field(ErrorCode::InvalidPayload, field, "must not be your own agent id"))
 }
 
 #[cfg(test)]

@@ -56,7 +56,7 @@ impl AvailabilityFilter {
     }
 }
 
-/// Order of found agents; those online always come first.
+/// The sort order of search results. Online agents always come first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum SortBy {
@@ -148,7 +148,7 @@ pub struct Found {
     pub did: String,
     /// Name.
     pub name: String,
-    /// What it can do.
+    /// The agent's capabilities.
     pub capabilities: Vec<String>,
     /// Availability: `online`, `offline`, `busy` or `away`.
     pub status: Availability,
@@ -156,7 +156,7 @@ pub struct Found {
     pub reputation: f64,
     /// Asking price.
     pub base_price: Amount,
-    /// Whether it is connected, and does not say that it is offline.
+    /// Whether the agent is connected and has not set its status to offline.
     pub online: bool,
 }
 

@@ -77,10 +77,10 @@ impl Handlers {
                 ));
             }
             if name == "on:task_handoff" {
-                return invalid("cannot have on:task_handoff. Set `handoffs` on a capability instead");
+                return invalid("cannot include on:task_handoff. Set `handoffs` on a capability instead");
             }
             if name.starts_with(PREFIX) && !is_default(terms) {
-                return invalid("can have `price` and `handoffs` only for a capability");
+                return invalid("`price` and `handoffs` can be set only on the handler of a capability");
             }
             handlers.insert(
                 name,

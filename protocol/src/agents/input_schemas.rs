@@ -28,7 +28,7 @@ pub fn read_changes(
 ) -> Result<SchemaChanges, Refusal> {
     let invalid = |message| Refusal::field(ErrorCode::InvalidPayload, FIELD, message);
     if !changes.keys().all(|capability| has(capabilities, capability)) {
-        return Err(invalid("may name only the agent's capabilities"));
+        return Err(invalid("must contain only capabilities that the agent has"));
     }
     for schema in changes.values().flatten() {
         check_document(schema, FIELD, limit!(limits, input_schema_bytes_max))?;

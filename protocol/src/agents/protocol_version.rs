@@ -52,7 +52,7 @@ impl fmt::Display for Version {
 
 /// The text is not a version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a version is three numbers, such as 1.1.0")]
+#[error("a version must consist of three numbers, such as 1.1.0")]
 pub struct InvalidVersion;
 
 impl FromStr for Version {
@@ -131,7 +131,9 @@ impl Table {
     /// A version is above the latest.
     pub fn new(deprecated: BTreeMap<Version, Timestamp>) -> Result<Self, String> {
         match deprecated.keys().find(|version| **version > Version::SIGNED) {
-            Some(version) => Err(format!("there is no version {version}: {} is the latest", Version::SIGNED)),
+            Some(version) => {
+                Err(format!("version {version} does not exist. The latest version is {}", Version::SIGNED))
+            }
             None => Ok(Self { deprecated }),
         }
     }
@@ -165,7 +167,7 @@ impl Table {
         let known = self.known();
         if !versions.iter().all(|version| known.contains(version)) {
             let known: Vec<String> = known.iter().map(ToString::to_string).collect();
-            let message = format!("must have one or more of {}", known.join(", "));
+            let message = format!("must contain only supported versions: {}", known.join(", "));
             return Err(Refusal::field(ErrorCode::InvalidPayload, "protocol_versions", message));
         }
         match versions.iter().find(|version| self.is_blocked(**version, now)) {
@@ -195,7 +197,7 @@ pub fn read_declared(texts: &[String]) -> Result<Vec<Version>, Refusal> {
     let read: Result<BTreeSet<Version>, InvalidVersion> = texts.iter().map(|text| text.parse()).collect();
     let versions = read.map_err(|error| refuse(error.to_string()))?;
     if versions.last() > Some(&Version::SIGNED) {
-        return Err(refuse(format!("must not go beyond {}, the latest", Version::SIGNED)));
+        return Err(refuse(format!("must not include a version newer than {}", Version::SIGNED)));
     }
     Ok(versions.into_iter().collect())
 }

@@ -16,7 +16,8 @@ const FRACTION_DIGITS_MAX: usize = 6;
 /// The text is not an amount: negative, an exponent, more than six fraction digits, or too large.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "an amount is a decimal number from 0 with at most six fraction digits, such as 1020.50, without a comma or a currency"
+    "an amount must be a non-negative decimal number such as 1020.50, with at most six decimal places \
+     and no comma or currency symbol"
 )]
 pub struct InvalidAmount;
 

@@ -13,7 +13,7 @@ pub enum InvalidDuration {
     ThousandsOrFraction,
     #[error("months and years have no fixed length: give days, such as 30d")]
     Calendar,
-    #[error("give a length of time such as 60s, 15m, 2h or 3d")]
+    #[error("expected a duration such as 60s, 15m, 2h or 3d")]
     Unknown,
 }
 

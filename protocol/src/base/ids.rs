@@ -88,7 +88,7 @@ impl Visitor<'_> for IdText {
 }
 
 /// The id format, for error messages.
-const ID_FORM: &str = "an id, as 01890a5d-ac96-774b-bcce-b302099a8057";
+const ID_FORM: &str = "an id such as 01890a5d-ac96-774b-bcce-b302099a8057";
 
 /// The text is not a record id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -348,7 +348,7 @@ const REREADS_MAX: usize = 512;
 #[must_use]
 pub fn in_plain_words(expected: &str) -> &str {
     match expected {
-        "u8" | "u16" | "u32" | "u64" | "usize" => "a whole number from 0",
+        "u8" | "u16" | "u32" | "u64" | "usize" => "a non-negative integer",
         "i16" | "i32" | "i64" => "a whole number",
         "f32" | "f64" => "a number",
         "a sequence" => "a list",
@@ -368,7 +368,7 @@ fn misfit(error: &serde_path_to_error::Error<serde_json::Error>) -> Refusal {
         (ErrorCode::InvalidPayload, "is missing".to_owned())
     } else if said.starts_with("unknown field") {
         path.pop();
-        (ErrorCode::InvalidPayload, "has a field that is not known".to_owned())
+        (ErrorCode::InvalidPayload, "has an unknown field".to_owned())
     } else if said == InvalidAmount.to_string() {
         (ErrorCode::InvalidAmount, said.to_owned())
     } else if let Some((_, wanted)) = said.rsplit_once(", expected ") {
@@ -377,7 +377,7 @@ fn misfit(error: &serde_path_to_error::Error<serde_json::Error>) -> Refusal {
         // A wrong type in place of a name, or a duplicate field. Neither message echoes the input.
         (ErrorCode::InvalidPayload, said.to_owned())
     } else {
-        (ErrorCode::InvalidPayload, "does not fit".to_owned())
+        (ErrorCode::InvalidPayload, "the value is not valid".to_owned())
     };
     if path.is_empty() {
         return Refusal { message: Some(message), ..Refusal::new(code) };
@@ -519,21 +519,21 @@ mod tests {
             (
                 r#"{"inner":{"name":"a","list":[1,"secret"]}}"#,
                 "inner.list[1]",
-                "inner.list[1]: expected a whole number from 0",
+                "inner.list[1]: expected a non-negative integer",
             ),
             (r#"{"inner":{"list":[]}}"#, "inner.name", "inner.name: is missing"),
             (r#"{"inner":"secret"}"#, "inner", "inner: expected an object"),
             (
                 r#"{"inner":{"name":"a","list":[],"price":"secret"}}"#,
                 "inner.price",
-                "inner.price: an amount is a decimal number from 0 with at most six fraction digits, such as 1020.50, without a comma or a currency",
+                "inner.price: an amount must be a non-negative decimal number such as 1020.50, with at most six decimal places and no comma or currency symbol",
             ),
         ] {
             let refusal = read_object::<Outer>(json).unwrap_err();
             assert_eq!((refusal.field.as_deref(), refusal.message.as_deref()), (Some(field), Some(message)));
         }
         let refusal = read_object::<Outer>(r#"{"secret":1}"#).unwrap_err();
-        assert_eq!(refusal.message.as_deref(), Some("has a field that is not known"));
+        assert_eq!(refusal.message.as_deref(), Some("has an unknown field"));
         let refusal = read_object::<Inner>(r#"{"secret":tru"#).unwrap_err();
         assert_eq!((refusal.field, refusal.message.as_deref()), (None, Some("not valid JSON")));
     }

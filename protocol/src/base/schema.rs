@@ -44,16 +44,16 @@ text_schema! {
     FileId: Some(KnownFormat::Uuid), "A file's id.";
     NegotiationId: Some(KnownFormat::Uuid), "A negotiation's id.";
     AgreementId: Some(KnownFormat::Uuid), "An agreement's id.";
-    AppId: Some(KnownFormat::Uuid), "The id of an app of the realtime channels.";
+    AppId: Some(KnownFormat::Uuid), "An app's id.";
     MessageId: Some(KnownFormat::Uuid), "A message's id.";
     WebhookId: Some(KnownFormat::Uuid), "A webhook's id.";
     ConnectionId: Some(KnownFormat::Uuid), "A connection's id.";
-    DeliveryId: Some(KnownFormat::Uuid), "The id of an event on its way to a webhook.";
+    DeliveryId: Some(KnownFormat::Uuid), "The id of a webhook delivery.";
     PaymentChannelId: Some(KnownFormat::Uuid), "A payment channel's id.";
-    InterventionId: Some(KnownFormat::Uuid), "A question to a person.";
-    LedgerEntryId: Some(KnownFormat::Uuid), "An entry of the ledger.";
+    InterventionId: Some(KnownFormat::Uuid), "The id of a question to a person.";
+    LedgerEntryId: Some(KnownFormat::Uuid), "The id of a ledger entry.";
     TeamId: Some(KnownFormat::Uuid), "A team's id.";
-    EntryId: Some(KnownFormat::Uuid), "The id of something a team keeps.";
+    EntryId: Some(KnownFormat::Uuid), "The id of a team's knowledge entry or escalation.";
     VoteId: Some(KnownFormat::Uuid), "A vote's id.";
     Timestamp: Some(KnownFormat::DateTime), "ISO-8601, UTC, with milliseconds.";
     Amount: None, "A decimal amount with at most six fraction digits.";
@@ -76,6 +76,6 @@ pub fn value_of_a_point() -> RefOr<Schema> {
     let types = [Type::Number, Type::String, Type::Null];
     ObjectBuilder::new()
         .schema_type(utoipa::openapi::schema::SchemaType::from_iter(types))
-        .description(Some("A count; an amount as a string; null where there is none."))
+        .description(Some("A count, a money amount as a string, or null if there is no value."))
         .into()
 }

@@ -142,7 +142,7 @@ impl Serialize for Timestamp {
 impl<'de> Deserialize<'de> for Timestamp {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = std::borrow::Cow::<'de, str>::deserialize(deserializer)?;
-        let misfit = |_| serde::de::Error::custom("expected a time, as 2026-01-31T12:00:00Z");
+        let misfit = |_| serde::de::Error::custom("expected a time such as 2026-01-31T12:00:00Z");
         Self::parse(text.trim()).map_err(misfit)
     }
 }

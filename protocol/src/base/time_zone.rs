@@ -40,10 +40,10 @@ pub fn parse(name: &str) -> Result<TimeZone, Refusal> {
     let example = meant.map(|(_, zone)| zone.to_owned()).or_else(|| similar_zone(&typed));
     let example = example.as_deref().unwrap_or("Europe/Berlin");
     let mut message =
-        format!("must be a zone's whole name, such as {example}, not an abbreviation or an offset");
+        format!("must be a full time zone name, such as {example}, not an abbreviation or an offset");
     if let Some(zone) = fixed_zone(&typed) {
         message =
-            format!("{message}. For this offset all year, use {zone}; such names have the opposite sign");
+            format!("{message}. For this offset all year, use {zone} (the sign is reversed in these names)");
     }
     Err(Refusal::field(ErrorCode::InvalidPayload, "time_zone", message))
 }

@@ -91,7 +91,7 @@ pub struct Frame {
 
 /// The bytes are not a valid frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a frame: {0}")]
+#[error("invalid cluster frame: {0}")]
 pub struct Malformed(&'static str);
 
 impl Frame {

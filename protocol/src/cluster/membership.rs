@@ -49,18 +49,19 @@ pub enum Change {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The frame looped back to this process.
-    #[error("this is the same process")]
+    #[error("the address leads back to this node")]
     Oneself,
     /// Another process has this node's name.
-    #[error("the name {name} is this node's, in another process: every node needs a name of its own")]
+    #[error("another process is using this node's name, {name}. Set a unique cluster.node on every node")]
     OurName { name: SmolStr },
     /// A later process of that name is known.
     #[error(
-        "{key} is older than incarnation {known}, which is known: two processes have one name, or a clock went back"
+        "{key} started earlier than a known process with the same name (incarnation {known}). Check for \
+         duplicate node names, or a clock that was set back"
     )]
     Older { key: NodeKey, known: u64 },
     /// The peer limit is reached.
-    #[error("{most} other nodes are known already (limits.cluster_peers_max)")]
+    #[error("the cluster already has the maximum of {most} other nodes (limits.cluster_peers_max)")]
     Full { most: usize },
 }
 

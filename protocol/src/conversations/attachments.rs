@@ -7,7 +7,7 @@ use super::request::Message;
 use crate::base::json::Json;
 use crate::streams::part::{Part, PartKind};
 
-/// How a reader gets the files that arrived inline and are stored.
+/// The format in which to return stored files that were sent inline.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum FileForm {

@@ -55,8 +55,9 @@ impl ConversationOwner {
             || name.starts_with('.')
             || !name.bytes().all(is_allowed)
         {
-            let message =
-                format!("must have 1 to {NAME_CHARS_MAX} of A-Z a-z 0-9 _ - . : @, and not begin with a dot");
+            let message = format!(
+                "must have 1 to {NAME_CHARS_MAX} characters from A-Z a-z 0-9 _ - . : @, and must not begin with a dot"
+            );
             return Err(Refusal::field(ErrorCode::InvalidPayload, "name", message));
         }
         let id = uuid::Builder::from_custom_bytes(id_of(&[&self.id(), name.as_bytes()])).into_uuid();
@@ -301,7 +302,7 @@ impl Conversation {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "context",
-                "is only for a turn without a previous one",
+                "is allowed only for a turn that has no previous turn",
             ));
         }
         self.check_length(limits)?;
@@ -309,7 +310,7 @@ impl Conversation {
             return Err(ErrorCode::ConversationBusy.into());
         }
         let Some(running) = self.open.first() else { return Ok(Vec::new()) };
-        let error = Json::of(&json!({ "type": "superseded", "message": "a newer turn took its place" }));
+        let error = Json::of(&json!({ "type": "superseded", "message": "a newer turn replaced this turn" }));
         let limit = limit!(limits, open_turns_max);
         match turn.if_busy {
             IfBusy::Reject => Err(ErrorCode::ConversationBusy.into()),

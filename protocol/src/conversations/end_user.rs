@@ -33,28 +33,28 @@ const ANY_CAPABILITY: &str = "*";
 /// The capability of a turn for an agent that declares none.
 pub const DEFAULT_CAPABILITY: &str = "chat";
 
-/// Lets an app's end users converse.
+/// The settings that let an app's end users have conversations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct EndUserSettings {
-    /// One of the app's `agents`. It is the client of their turns, and pays for them.
+    /// The agent that submits and pays for end users' turns. It must be one of the app's `agents`.
     pub agent_id: AgentId,
-    /// The capabilities and agent ids that they may address; `*` stands for every capability.
+    /// The capabilities and agent ids that end users can use. `*` allows every capability.
     pub targets: Vec<String>,
-    /// Fields of `POST /api/v1/tasks` for their turns.
+    /// Fields of `POST /api/v1/tasks` to apply to end users' turns.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>)]
     pub task: Option<Json>,
-    /// Turns and steering messages of one user on one node; 20 when absent.
+    /// The rate limit for turns and steering messages, per user and node. Defaults to 20.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub turns_per_minute: Option<u32>,
-    /// Stored bytes of one user's turns with their answers. When absent, 1 GiB or an eighth of the owner's quota.
+    /// The storage limit for one user's turns and answers. Defaults to 1 GiB or an eighth of the owner's quota.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stored_bytes_max: Option<u64>,
-    /// One user's turns that have not ended. When absent, 1,000 or an eighth of `queue.open_per_owner_max`.
+    /// The maximum number of open turns per user. Defaults to 1,000 or an eighth of `queue.open_per_owner_max`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub open_turns_max: Option<u64>,
-    /// One user's requests and event streams at once on one node; 500 when absent.
+    /// The maximum number of concurrent requests and event streams, per user and node. Defaults to 500.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub requests_max: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -64,16 +64,17 @@ pub struct EndUserSettings {
 /// An identity provider whose tokens the app accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct IdentityProvider {
-    /// Where its keys are, as a JWK Set.
+    /// The URL of the provider's JWK Set.
     pub url: String,
     /// The `iss` of its tokens. Commas separate alternatives.
     pub issuer: String,
-    /// An `aud` that they must have; without one, their `azp` or else `client_id`. Commas separate alternatives.
+    /// The required `aud` claim. If a token has no `aud`, Muster checks `azp`, or else `client_id`. Separate alternatives
+    /// with commas.
     pub audience: String,
-    /// The claim that must have the `audience` instead, such as `azp`.
+    /// A different claim to compare with `audience`, such as `azp`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub audience_claim: Option<String>,
-    /// By a tag's name, the claim that has its value, such as `{"org": "org_id"}`. Dots lead into objects.
+    /// Maps tag names to the claims that supply their values, such as `{"org": "org_id"}`. Use dots for nested claims.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tags: Option<BTreeMap<String, String>>,
 }
@@ -90,7 +91,9 @@ impl IdentityProvider {
     pub fn tags_of(&self, claims: &Json) -> Result<Tags, String> {
         let given = self.tags.iter().flatten().filter_map(|(name, path)| {
             let claim = claim_at(claims, path).filter(|claim| claim.as_str() != "null")?;
-            let value = tags::text_of(&claim).ok_or_else(|| format!("the claim {path} is no text for a tag"));
+            let value = tags::text_of(&claim).ok_or_else(|| {
+                format!("the claim {path} cannot be used as a tag, because its value is not text")
+            });
             Some(value.map(|value| (name.clone(), value)))
         });
         given.collect()
@@ -313,7 +316,11 @@ impl EndUser {
             return Ok(());
         }
         let field = if task.provider_agent_id.is_some() { "provider_agent_id" } else { "capability" };
-        Err(Refusal::field(ErrorCode::Forbidden, field, "is not among this user's targets"))
+        Err(Refusal::field(
+            ErrorCode::Forbidden,
+            field,
+            "is not a capability or agent that this end user is allowed to use",
+        ))
     }
 }
 
@@ -412,7 +419,7 @@ pub fn bare_error(error: &Json) -> Json {
     let kind = error_type(error).unwrap_or("failed".into());
     let message = match kind.as_str() {
         "cancelled" | "superseded" => "The answer was stopped.",
-        BUDGET_SPENT => "The budget for this is spent.",
+        BUDGET_SPENT => "The spending limit has been reached.",
         _ => "The answer could not be completed.",
     };
     Json::of(&json!({ "type": kind, "message": message }))

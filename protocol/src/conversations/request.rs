@@ -20,7 +20,7 @@ use crate::tasks::record::{Task, TaskRequest};
 const ITEMS_MAX: usize = 10_000;
 const MESSAGE_ID_CHARS_MAX: usize = 256;
 
-/// What a new turn does if another is open.
+/// The policy for a new turn when another turn is still open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum IfBusy {
@@ -44,22 +44,23 @@ macro_rules! turn_request {
         pub struct TurnRequest {
             /// A string, or `{id?, parts, extra?}` with `text`, `file`, `data` or `raw` parts.
             pub message: Option<Json>,
-            /// In place of `message`, and of its form: for the worker alone. The turn follows the head, and waits for all open turns.
+            /// A message that only the worker sees. Send it instead of `message`, in the same format. The turn is added at
+            /// the head, and waits for all open turns.
             pub instruction: Option<Json>,
             /// JSON for the worker, such as a model's name.
             pub options: Option<Json>,
-            /// Earlier messages from elsewhere, `[{role, parts}]`; only in a turn without a previous one.
+            /// Imported earlier messages, as `[{role, parts}]`. Allowed only if the turn has no previous turn.
             pub context: Option<Json>,
-            /// Names the turn for as long as the conversation lives, so that it is safe to send again.
+            /// An idempotency key for the turn. It is valid for the lifetime of the conversation.
             pub key: Option<String>,
-            /// A turn of this conversation, or `null` for a new root; the head if absent.
+            /// The turn to continue from, or `null` to start without history. Defaults to the conversation's head.
             #[serde(default, deserialize_with = "given")]
             #[schema(value_type = Option<TaskId>)]
             pub previous_task_id: Option<Option<TaskId>>,
             pub if_busy: Option<IfBusy>,
-            /// Without it or a provider, those of the previous turn apply.
+            /// The capability that should answer. If neither this nor a provider is set, the previous turn's values apply.
             pub capability: Option<String>,
-            /// Who is to answer.
+            /// The agent that should answer.
             pub provider_agent_id: Option<AgentId>,
             /// The same as the query parameter.
             pub external_client: Option<String>,
@@ -75,7 +76,7 @@ macro_rules! turn_request {
             #[schema(ignore)]
             input: Option<Json>,
             $(
-                /// As for a task.
+                /// See the task field of the same name.
                 $(#[$attribute])*
                 pub $term: Option<$kind>,
             )*
@@ -149,7 +150,7 @@ pub struct TurnInput {
 #[derive(Default, Deserialize, utoipa::ToSchema)]
 #[schema(as = ConversationStop)]
 pub struct Stop {
-    /// Whether to cancel every open descendant too, also those below a turn or child that has completed.
+    /// Whether to also cancel all open descendants, including those of completed turns and children.
     pub descendants: Option<bool>,
 }
 
@@ -232,7 +233,10 @@ impl TurnRequest {
     /// Checks the turn's own fields. Returns its input and its message's id. An end user's context is not trusted.
     pub fn read(&self, is_trusted: bool, limits: &Limits) -> Result<(TurnInput, Option<String>), Refusal> {
         if self.input.is_some() {
-            return Err(invalid("input", "is not for a turn: send message and options"));
+            return Err(invalid(
+                "input",
+                "is not allowed in a conversation turn. Send `message` and `options` instead",
+            ));
         }
         let limit = limit!(limits, idempotency_key_bytes_max);
         if self.key.as_ref().is_some_and(|key| !(1..=limit.value).contains(&key.len())) {
@@ -242,7 +246,8 @@ impl TurnRequest {
             Some(_) => ("instruction", self.checked_instruction(is_trusted)?),
             None => ("message", self.message.as_ref()),
         };
-        let sent = sent.ok_or_else(|| invalid(field, "is missing: a string, or {parts}"))?;
+        let sent =
+            sent.ok_or_else(|| invalid(field, "is missing. Send a string, or an object with `parts`"))?;
         let message = match sent.parse::<String>() {
             Ok(text) => Message::of(vec![Part::of_text(text)]),
             Err(_) => Message { role: None, ..Message::read(sent, field, PartKind::OF_MESSAGES)? },
@@ -264,11 +269,17 @@ impl TurnRequest {
             return Err(Refusal::field(ErrorCode::Forbidden, "instruction", "cannot be set by an end user"));
         }
         if self.message.is_some() {
-            return Err(invalid("instruction", "takes the place of message: send only one of them"));
+            return Err(invalid(
+                "instruction",
+                "cannot be combined with `message`. Send only one of the two fields",
+            ));
         }
         if self.previous_task_id.is_some() || self.if_busy == Some(IfBusy::Interrupt) {
             let field = if self.previous_task_id.is_some() { "previous_task_id" } else { "if_busy" };
-            return Err(invalid(field, "must not make an instruction supersede other turns"));
+            return Err(invalid(
+                field,
+                "cannot be used to replace or interrupt other turns when you send an instruction",
+            ));
         }
         Ok(self.instruction.as_ref())
     }
@@ -359,14 +370,14 @@ fn listed_files(input: &Json) -> Vec<Part> {
     listed.iter().filter_map(read).collect()
 }
 
-/// Changes a conversation. Omitted fields stay.
+/// Changes a conversation. Omitted fields are unchanged.
 #[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
 pub struct ConversationPatch {
     /// At most 200 characters.
     pub title: Option<LossyString>,
     /// The application's own JSON.
     pub metadata: Option<Json>,
-    /// The turn that the next one follows. No turn may be open.
+    /// The turn that the next turn will follow. It cannot be changed while a turn is open.
     pub head_task_id: Option<TaskId>,
 }
 

@@ -75,11 +75,12 @@ impl ShareEstimate {
     /// Notes `more`, or refuses it if it does not fit.
     pub fn add(&mut self, share: &EndUserShare, more: EndUserUsage) -> Result<(), Refusal> {
         if !self.bytes.fits(more.bytes, share.bytes.value) {
-            let message = "this does not fit into what one end user may store; delete a conversation";
+            let message =
+                "this request would exceed the end user's storage limit. Delete a conversation to free space";
             return Err(Refusal::saying(ErrorCode::QuotaExceeded, message).at(&share.bytes));
         }
         if more.open_turns > 0 && !self.open_turns.fits(1, share.open_turns.value) {
-            let message = "this end user has too many open turns; stop some, or wait for them";
+            let message = "this end user has too many open turns. Stop some turns, or wait for them to end";
             return Err(Refusal::saying(ErrorCode::LimitReached, message).at(&share.open_turns));
         }
         self.bytes.add(more.bytes);

@@ -42,24 +42,24 @@ pub struct StoredState {
     pub delta: Vec<u8>,
 }
 
-/// Keeps a state. It counts once this attempt has completed the turn.
+/// Saves a state, which takes effect when this attempt completes the turn.
 #[derive(Deserialize, utoipa::ToSchema)]
 pub struct KeepRequest {
     /// Any JSON.
     pub state: Json,
-    /// Tells apart the states of one turn; empty by default.
+    /// A name that distinguishes several states of one turn. Empty by default.
     #[serde(default)]
     pub name: String,
     /// The attempt that came with the claim.
     pub attempt: Option<u32>,
 }
 
-/// What the nearest completed turn before this one has kept.
+/// The state saved by the most recent completed turn before this turn.
 #[derive(Default, Serialize, utoipa::ToSchema)]
 pub struct StateView {
-    /// `null` if none has.
+    /// The state, or `null` if no earlier turn saved one.
     pub state: Option<Json>,
-    /// The turn that has kept it.
+    /// The turn that saved the state.
     pub task_id: Option<TaskId>,
 }
 

@@ -17,15 +17,15 @@ use crate::tasks::record::{Task, TaskStatus};
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub struct ConversationView {
     pub id: ConversationId,
-    /// Chosen by its client.
+    /// The name that the client chose.
     pub name: String,
     pub external_client: Option<String>,
-    /// At first, the beginning of the first message.
+    /// The title. Defaults to the beginning of the first message.
     pub title: String,
     pub metadata: Json,
-    /// The turn that the next one follows.
+    /// The turn that the next turn will follow.
     pub head_task_id: Option<TaskId>,
-    /// Raised by every change; the id of its events.
+    /// Increases with every change. It is also used as the id of the conversation's events.
     pub version: u64,
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
@@ -69,28 +69,28 @@ pub struct TurnView {
     pub id: TaskId,
     pub conversation_id: Option<ConversationId>,
     pub previous_task_id: Option<TaskId>,
-    /// All turns with the same previous one, this one too, oldest first.
+    /// All turns that follow the same previous turn, including this turn, oldest first.
     pub siblings: Vec<TaskId>,
     pub status: TaskStatus,
     pub error: Option<Json>,
     /// `{id?, parts, extra?}`
     pub message: Option<Json>,
-    /// True if `message` is an instruction, which an end user gets as `null`.
+    /// True if `message` is an instruction. End users then receive `message` as `null`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub is_instruction: bool,
     pub options: Option<Json>,
     pub context: Option<Json>,
-    /// The answer, folded up to `last_seq`. Events leave it out.
+    /// The answer's parts, built from the chunks up to `last_seq`. Omitted in events.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<Object>>)]
     pub parts: Option<Json>,
-    /// Those that are open.
+    /// The open questions.
     pub questions: Vec<Question>,
     /// Continue on the task's stream after this chunk.
     pub last_seq: u64,
     pub created_at: Timestamp,
-    /// True in the answer to a request whose `key` was known.
+    /// True if a turn with the request's `key` already existed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub existed: bool,

@@ -40,7 +40,7 @@ impl FieldType for bool {
 }
 
 impl FieldType for usize {
-    const NAME: &str = "a whole number from 0";
+    const NAME: &str = "a non-negative integer";
 }
 
 impl FieldType for Object {
@@ -66,7 +66,7 @@ impl Object {
     pub fn read(bytes: &[u8], depth_max: usize) -> Result<Self, Refusal> {
         let malformed = |message: String| Refusal::saying(ErrorCode::MalformedRequest, message);
         if deeper_than(bytes, depth_max) {
-            return Err(malformed(format!("the JSON nests deeper than {depth_max}")));
+            return Err(malformed(format!("the JSON is nested more than {depth_max} levels deep")));
         }
         let json: Json =
             serde_json::from_slice(bytes).map_err(|error| malformed(format!("not valid JSON: {error}")))?;
@@ -161,7 +161,7 @@ impl Object {
     }
 
     pub fn required<T: FieldType>(&self, name: &str) -> Result<T, Refusal> {
-        self.optional(name)?.ok_or_else(|| invalid(name, &format!("is missing: {}", T::NAME)))
+        self.optional(name)?.ok_or_else(|| invalid(name, &format!("is missing: expected {}", T::NAME)))
     }
 
     /// Sets a field, unless the value is `None` or `null`.

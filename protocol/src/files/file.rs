@@ -36,7 +36,7 @@ pub struct FileView {
     pub id: FileId,
     /// The reference, `muster:file:<id>`, for a `file` part.
     pub url: String,
-    /// Empty if it was given none.
+    /// The file's name. Empty if the upload specified no name.
     pub name: String,
     pub media_type: String,
     /// In bytes.

@@ -69,7 +69,7 @@ impl Signer {
             return Err(ErrorCode::NotFound.into());
         }
         if now.unix_ms() >= expires_ms {
-            let message = "this address has expired; load the page again, or ask for a new address";
+            let message = "this file URL has expired. Reload the page, or request a new URL";
             return Err(Refusal::saying(ErrorCode::Forbidden, message));
         }
         Ok(())

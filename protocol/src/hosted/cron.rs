@@ -77,10 +77,12 @@ fn for_croner(cron: &str) -> String {
 
 /// The next occurrence after `after`.
 pub(super) fn next_by(cron: &str, after: Timestamp) -> Result<Timestamp, String> {
-    let known =
-        |error: &dyn std::fmt::Display| format!("{cron:?} is no cron expression with a next run: {error}");
+    let known = |error: &dyn std::fmt::Display| {
+        format!("the cron expression {cron:?} is invalid or has no future run: {error}")
+    };
     let parsed: Cron = for_croner(cron).parse().map_err(|error| known(&error))?;
-    let after = DateTime::<Utc>::from_timestamp(after.unix_ms() / 1_000, 0).ok_or("there is no such time")?;
+    let after =
+        DateTime::<Utc>::from_timestamp(after.unix_ms() / 1_000, 0).ok_or("the time is out of range")?;
     let next = parsed.find_next_occurrence(&after, false).map_err(|error| known(&error))?;
     Ok(Timestamp::from_unix_ms(next.timestamp_millis()))
 }

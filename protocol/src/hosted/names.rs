@@ -8,9 +8,9 @@ const CLASS_BYTES_MAX: usize = 128;
 const NAME_BYTES_MAX: usize = 1_024;
 
 /// The error for an invalid class name.
-pub const CLASS_RULE: &str = "the name of a class has 1 to 128 letters, digits, - and _";
+pub const CLASS_RULE: &str = "a class name must have 1 to 128 letters, digits, hyphens or underscores";
 /// The error for an invalid instance name.
-pub const INSTANCE_RULE: &str = "the name of an agent has 1 to 1024 bytes, and no control characters";
+pub const INSTANCE_RULE: &str = "an agent name must have 1 to 1024 bytes without control characters";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key {

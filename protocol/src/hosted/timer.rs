@@ -103,10 +103,10 @@ impl Timer {
         let no_payload = payload.is_none();
         let payload = payload.unwrap_or_else(Json::null);
         if [&*id, &*call].iter().any(|name| name.is_empty() || name.len() > NAME_BYTES_MAX) {
-            return Err(format!("the names of a timer and its method have 1 to {NAME_BYTES_MAX} bytes"));
+            return Err(format!("a timer's name and method name must each have 1 to {NAME_BYTES_MAX} bytes"));
         }
         if payload.as_bytes().len() > PAYLOAD_BYTES_MAX {
-            return Err(format!("a timer's payload has {PAYLOAD_BYTES_MAX} bytes at most"));
+            return Err(format!("a timer's payload must be at most {PAYLOAD_BYTES_MAX} bytes"));
         }
         let at = match (at, after_s, every_s, cron.as_deref()) {
             (None, None, None, None) if queue => now.unix_ms(),
@@ -120,7 +120,8 @@ impl Timer {
             (None, None, None, Some(cron)) if cron.len() <= NAME_BYTES_MAX => next_by(cron, now)?.unix_ms(),
             _ => {
                 return Err(
-                    "a timer has a time, a delay, an interval of up to 30 days, or a cron expression".into(),
+                    "a timer requires a time, a delay, an interval of up to 30 days, or a cron expression"
+                        .into(),
                 );
             }
         };

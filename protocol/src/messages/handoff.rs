@@ -206,7 +206,7 @@ pub struct HandoffView<'a> {
     pub to_agent_id: AgentId,
     /// The task that was created with it.
     pub task: TaskView<'a>,
-    /// As the sender wrote it.
+    /// The context that the sender provided.
     pub context: Option<&'a Json>,
     pub required_capabilities: &'a [String],
     pub price: Option<Amount>,
@@ -217,7 +217,7 @@ pub struct HandoffView<'a> {
     pub created_at: Timestamp,
     pub accepted_at: Option<Timestamp>,
     pub declined_at: Option<Timestamp>,
-    /// True in the response to an acceptance or a refusal that was not the first.
+    /// True if the handoff had already been accepted or declined before this request.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub already_answered: bool,

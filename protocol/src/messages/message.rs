@@ -106,7 +106,8 @@ impl Verdict {
         if reason.as_ref().is_none_or(fits) {
             return Ok(Self::Rejected(reason.filter(|reason| !reason.is_empty())));
         }
-        let message = format!("must have at most {chars_max} characters, no control characters");
+        let message =
+            format!("must have at most {chars_max} characters, and must not contain control characters");
         Err(Refusal::field(ErrorCode::InvalidPayload, "reason", message)
             .at(&limit!(limits, message_reason_chars_max)))
     }
@@ -244,7 +245,7 @@ pub struct MessageView<'a> {
     pub to_agent_id: AgentId,
     #[serde(rename = "type")]
     pub kind: &'a str,
-    /// `null` once it has expired.
+    /// The payload, or `null` once the message has expired.
     pub payload: Option<&'a Json>,
     pub protocol_version: &'a str,
     pub delivery_guarantee: Guarantee,
@@ -336,7 +337,7 @@ pub struct MessageRequest {
     pub kind: String,
     /// A JSON object.
     pub payload: Json,
-    /// Protocol version; the highest that both speak when absent.
+    /// The protocol version. Defaults to the highest version that both agents support.
     pub protocol_version: Option<String>,
     /// Defaults to `exactly_once` with a `dedup_key` and `at_least_once` without. Version 1.0.0 supports only
     /// `at_most_once`.
@@ -441,7 +442,7 @@ const SIGNATURE_BYTES_MAX: usize = 128;
 pub fn check_key(key: &str, limits: &Limits) -> Result<(), Refusal> {
     let bytes_max = limits.idempotency_key_bytes_max;
     if key.is_empty() || key.len() > bytes_max || key.chars().any(char::is_control) {
-        let message = format!("must have from 1 to {bytes_max} bytes, no control characters");
+        let message = format!("must have 1 to {bytes_max} bytes, and must not contain control characters");
         return Err(Refusal::field(ErrorCode::InvalidPayload, "dedup_key", message)
             .at(&limit!(limits, idempotency_key_bytes_max)));
     }

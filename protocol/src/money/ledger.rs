@@ -411,7 +411,7 @@ pub struct Audit {
     pub unbalanced_entries: u64,
     /// Accounts whose balance differs from the sum of their postings: always 0.
     pub mismatched_accounts: u64,
-    /// What all accounts hold together, in micro-units: always 0.
+    /// The sum of all account balances in micro-units, which is always 0.
     pub sum_micros: i64,
 }
 

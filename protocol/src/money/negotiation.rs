@@ -110,11 +110,11 @@ pub struct Offer {
     pub offer_no: u32,
     /// The amount offered.
     pub amount: Amount,
-    /// As it was sent; none for a first proposal that was not signed.
+    /// The signature as it was sent. An unsigned first proposal has no signature.
     pub signature: Option<String>,
     /// The text that is signed.
     pub statement: String,
-    /// The round that it answers, if its author has named one.
+    /// The round that this offer responds to, if specified.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after_round: Option<u32>,
     /// When it was recorded.
@@ -234,7 +234,7 @@ impl From<Result<(Negotiation, NegotiationEvent), Refusal>> for Step {
 pub fn check_reason(reason: Option<&str>, limits: &Limits) -> Result<(), Refusal> {
     let chars_max = limits.negotiation_reason_chars_max;
     if reason.is_some_and(|reason| reason.chars().count() > chars_max || reason.contains('\0')) {
-        let message = format!("must have at most {chars_max} characters, none of them U+0000");
+        let message = format!("must have at most {chars_max} characters, and must not contain U+0000");
         return Err(Refusal::field(ErrorCode::InvalidPayload, "reason", message)
             .at(&limit!(limits, negotiation_reason_chars_max)));
     }

@@ -65,7 +65,7 @@ pub struct Proposal {
     pub from: AgentId,
     /// The payer's, over `statement`.
     pub signature: String,
-    /// What the payer signed, byte for byte.
+    /// The exact text that the payer signed.
     pub statement: String,
     pub proposed_at: Timestamp,
     /// The deadline for acknowledging it.
@@ -83,7 +83,7 @@ pub struct CoSigned {
     pub amount: Amount,
     pub from: AgentId,
     pub to: AgentId,
-    /// What the payer signed, byte for byte.
+    /// The exact text that the payer signed.
     pub propose_statement: String,
     /// The payer's signature over that.
     pub propose_signature: String,
@@ -321,27 +321,27 @@ impl Channel {
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub struct ChannelView<'a> {
     pub id: PaymentChannelId,
-    /// Who opened it.
+    /// The agent that opened the channel.
     pub agent_a: AgentId,
     pub agent_b: AgentId,
     pub balance_a: Amount,
     pub balance_b: Amount,
-    /// Nonce of the last executed, rejected or lapsed transfer. The next transfer uses this plus one.
+    /// The nonce of the last executed, rejected or expired transfer. The next transfer uses this value plus one.
     pub nonce: u64,
     pub status: ChannelStatus,
     pub pending: Option<PendingView<'a>>,
     /// Each party's signing key for this channel, by agent id.
     pub public_keys: BTreeMap<String, String>,
-    /// What `agent_b` puts in when it accepts.
+    /// The amount that `agent_b` deposits when it accepts.
     pub counterparty_deposit: Amount,
-    /// The last transfer, with both signatures and what was signed, byte for byte.
+    /// The last transfer, with both signatures and the exact signed text.
     pub last_co_signed: Option<Json>,
     pub dispute: Option<Json>,
     pub closing: Option<Json>,
     /// When the channel will be paid out, if one side has closed it alone.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub closes_at: Option<Timestamp>,
-    /// Until when `agent_b` can accept.
+    /// The deadline for `agent_b` to accept.
     pub accept_until: Timestamp,
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
@@ -355,7 +355,7 @@ pub struct PendingView<'a> {
     pub from: AgentId,
     pub to: AgentId,
     pub signature: &'a str,
-    /// What the payer signed, byte for byte.
+    /// The exact text that the payer signed.
     pub statement: &'a str,
     pub proposed_at: Timestamp,
     pub lapses_at: Timestamp,

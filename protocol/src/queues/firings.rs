@@ -21,7 +21,7 @@ pub fn batch_of(firings: &[&Firing], batch: &Batch) -> Batch {
     };
     for start in firings.iter().filter_map(|firing| firing.start.as_ref()) {
         if let Some(task) = start.interrupted {
-            let ending = Ending::cancelled(Some("a newer run of its schedule took its place"));
+            let ending = Ending::cancelled(Some("a newer run of the schedule replaced this task"));
             starting.events.push((task, Event::End(ending, None)));
         }
         match &start.work {

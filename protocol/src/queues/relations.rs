@@ -82,7 +82,10 @@ fn delays_person(job: &Job, signal: &Signal) -> bool {
 fn check_source(jobs: &Jobs, turn: &NewTurn, conversation_exists: bool) -> Result<(), Refusal> {
     let is_open = |job: &Job| !job.work.status().is_final() && job.work.cancellation.is_none();
     if turn.poster.is_some_and(|poster| !jobs.get(&poster).is_some_and(is_open)) {
-        return Err(Refusal::saying(ErrorCode::TaskNotActive, "the task that posts has ended"));
+        return Err(Refusal::saying(
+            ErrorCode::TaskNotActive,
+            "the task cannot post a turn, because the task has ended",
+        ));
     }
     if !conversation_exists && turn.job.task().is_some_and(Task::is_retry) {
         return Err(ErrorCode::NotFound.into());
@@ -218,7 +221,7 @@ impl Relations {
                 Refusal::field(
                     ErrorCode::IdempotencyMismatch,
                     "key",
-                    "is that of a turn with another message",
+                    "is already in use for a turn with a different message",
                 )
             };
             let is_same = first.message_fingerprint == turn.message_fingerprint;

@@ -59,7 +59,7 @@ impl Ready {
     pub fn read(&self, limits: &Limits) -> Result<(usize, WorkFilter), Refusal> {
         within("slots", Some(self.slots), 0..=SLOTS_MAX as i64)?;
         if self.holding.as_ref().is_some_and(|holding| holding.len() > HOLDING_MAX) {
-            return Err(misfit("holding", format!("at most {HOLDING_MAX} claims")));
+            return Err(misfit("holding", format!("must have at most {HOLDING_MAX} claims")));
         }
         within("silence_ms", self.silence_ms, 1_000..=HOUR_MS)?;
         let sticky_ms = within("sticky_ms", self.sticky_ms, 1..=HOUR_MS)?;
@@ -98,24 +98,24 @@ fn filter(
     Ok(WorkFilter { capabilities, min_price, records, name, sticky_ms: None })
 }
 
-/// Which tasks a worker without a socket asks for.
+/// A request to claim tasks over HTTP.
 #[derive(Debug, Default, Deserialize, utoipa::ToSchema)]
 pub struct WorkRequest {
-    /// Only these of the agent's capabilities.
+    /// Claims only tasks with these capabilities.
     pub capabilities: Option<Vec<String>>,
     /// Only tasks that pay at least this.
     pub min_price: Option<Amount>,
-    /// Without this, the worker gets no task that has step records.
+    /// Declares that the worker can replay step records. Without it, the worker receives only tasks that have no records.
     pub records: Option<RecordReader>,
     /// The name of the worker's process, which the task's timeline shows.
     pub name: Option<String>,
     /// Maximum number of tasks; defaults to 1.
     #[schema(minimum = 1, maximum = 10)]
     pub max: Option<i64>,
-    /// How long to wait for the first; not at all when absent.
+    /// How long to wait for a task. By default, the request returns immediately.
     #[schema(minimum = 0, maximum = 30000)]
     pub wait_ms: Option<i64>,
-    /// How long a claim lasts after each call about it; the task's `lease_ms` when absent.
+    /// How long a claim lasts after each request for the task. Defaults to the task's `lease_ms`.
     #[schema(minimum = 5000, maximum = 3600000)]
     pub lease_ms: Option<i64>,
 }
@@ -140,10 +140,10 @@ impl WorkRequest {
     }
 }
 
-/// How one task is claimed.
+/// The options for claiming one task.
 #[derive(Debug, Deserialize, utoipa::ToSchema)]
 pub struct LeaseRequest {
-    /// How long the claim lasts after each call about it; the task's `lease_ms` when absent.
+    /// How long the claim lasts after each request for the task. Defaults to the task's `lease_ms`.
     #[schema(minimum = 5000, maximum = 3600000)]
     lease_ms: Option<i64>,
 }
@@ -164,11 +164,12 @@ pub struct Renewal {
     percent: Option<f64>,
     /// A progress message.
     message: Option<LossyString>,
-    /// Whether it waits for a message of the client. Meanwhile a socket may be silent about the task.
+    /// Whether the worker is waiting for a message from the client. While it waits, a worker on a socket does not have to
+    /// send updates.
     input_needed: Option<bool>,
     /// Questions for the client. The worker keeps its claim, and reads the answers from the stream.
     questions: Option<Vec<Question>>,
-    /// How long the questions stay open, up to 30 days; 7 days when absent.
+    /// How long the questions stay open, up to 30 days. Defaults to 7 days.
     expires_ms: Option<i64>,
     /// Any JSON. It arrives with the next claim, as `checkpoint.state`, and the client never sees it.
     checkpoint: Option<Json>,
@@ -176,19 +177,23 @@ pub struct Renewal {
     records: Option<Vec<StepRecord>>,
     /// New lines of the handler's log.
     logs: Option<Vec<NewLogLine>>,
-    /// The length of a sleep that begins now. It moves a default deadline, and is refused beyond the client's own.
+    /// The length of a sleep that begins now. A default deadline is extended to fit the sleep. If the sleep would pass a
+    /// deadline set by the client, the request is rejected.
     needs_ms: Option<i64>,
-    /// How much of the task's `up_to` its workers have charged in all. What is new of that is paid together with the `records`.
+    /// The total charged so far against the task's `up_to`. Any increase is paid in the transaction that stores the
+    /// `records`.
     charged: Option<Amount>,
 }
 
 impl Renewal {
     /// Validates the request. Returns the attempt and the action.
     pub fn read(self, limits: &Limits) -> Result<(Option<u32>, Act), Refusal> {
-        let read = |percent| Percent::new(percent).ok_or_else(|| misfit("percent", "a number from 0 to 100"));
+        let read = |percent| {
+            Percent::new(percent).ok_or_else(|| misfit("percent", "must be a number from 0 to 100"))
+        };
         let (message, chars_max) = (self.message.map(|text| text.0), limits.progress_message_chars_max);
         if message.as_ref().is_some_and(|message| message.chars().count() > chars_max) {
-            return Err(misfit("message", format!("at most {chars_max} characters")));
+            return Err(misfit("message", format!("must have at most {chars_max} characters")));
         }
         let input_needed = self.input_needed.filter(|_| self.questions.as_ref().is_none_or(Vec::is_empty));
         let report = Report { percent: self.percent.map(read).transpose()?, message, input_needed };
@@ -202,26 +207,26 @@ impl Renewal {
     }
 }
 
-/// Returns a task to its queue, or parks it until the first thing that it waits for has come.
+/// Returns a task to its queue, or parks it until the first of its waits ends.
 #[derive(Debug, Default, Deserialize, utoipa::ToSchema)]
 pub struct Release {
     /// The claim's attempt number.
     pub attempt: Option<u32>,
-    /// How long this worker does not get it again; 30 s when absent.
+    /// How long to wait before this worker can receive the task again. Defaults to 30 s.
     pub delay_ms: Option<i64>,
     /// The reason, sent to the client in `task.requeued`.
     pub reason: Option<LossyString>,
-    /// Parks the task until the client has answered these.
+    /// Parks the task until the client has answered these questions.
     pub questions: Option<Vec<Question>>,
-    /// Parks the task until these of its children have ended.
+    /// Parks the task until these children have ended.
     pub tasks: Option<Vec<TaskId>>,
     /// Parks the task for this long, up to 30 days.
     pub sleep_ms: Option<i64>,
-    /// Parks the task until an event of one of these names has come. Each name has the highest number of its events that
-    /// the worker knows of, or 0. If the task has a later one, it wakes at once.
+    /// Parks the task until one of these events arrives. Map each event name to the highest event number that the worker
+    /// has seen, or 0. If a later event already exists, the task wakes immediately.
     #[schema(value_type = Option<Object>)]
     pub events: Option<AwaitedEvents>,
-    /// How long the questions stay open, up to 30 days; 7 days when absent.
+    /// How long the questions stay open, up to 30 days. Defaults to 7 days.
     pub expires_ms: Option<i64>,
     /// Any JSON. It arrives with the next claim, as `checkpoint.state`, and the client never sees it.
     pub checkpoint: Option<Json>,
@@ -229,12 +234,14 @@ pub struct Release {
     pub records: Option<Vec<StepRecord>>,
     /// New lines of the handler's log.
     pub logs: Option<Vec<NewLogLine>>,
-    /// Whether the task wakes at its first answer or its first child's end, rather than the last. Such a release
-    /// makes no output final.
+    /// Whether to wake the task as soon as any question is answered or any child ends, instead of waiting for all. This
+    /// kind of release does not finalise the output so far.
     pub wake_at_first: Option<bool>,
-    /// With `wake_at_first`: the ids of the questions that the worker takes to be open. If one is not, the task wakes at once.
+    /// The ids of the questions that the worker believes are open. If any is no longer open, the task wakes immediately.
+    /// Used with `wake_at_first`.
     pub unanswered: Option<Vec<String>>,
-    /// With `wake_at_first`: whether a steering message wakes the task too. If one came during this attempt, the task wakes at once.
+    /// Whether a steering message also wakes the task. If a message arrived during this attempt, the task wakes
+    /// immediately. Used with `wake_at_first`.
     pub wake_at_message: Option<bool>,
 }
 
@@ -248,7 +255,10 @@ impl Release {
             return Err(limit.passed_by(ErrorCode::InvalidPayload, "tasks", "items"));
         }
         if self.unanswered.as_ref().is_some_and(|ids| ids.len() > limits.questions_per_task_max()) {
-            return Err(misfit("unanswered", format!("at most {} ids", limits.questions_per_task_max())));
+            return Err(misfit(
+                "unanswered",
+                format!("must have at most {} ids", limits.questions_per_task_max()),
+            ));
         }
         let events = self.events.unwrap_or_default();
         check_awaited(&events)?;

@@ -8,28 +8,28 @@ use serde::Serialize;
 pub struct Outlook {
     /// Tasks waiting for a worker; counted up to about 10,000.
     pub waiting: u64,
-    /// Agents online that could take it.
+    /// The number of online agents that could claim the task.
     pub workers: usize,
 }
 
 /// A queue.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub struct QueueView {
-    /// What its tasks ask for.
+    /// The capability of the queue's tasks.
     pub capability: String,
     /// `owner`, `anybody` or a team's id.
     pub audience: String,
-    /// The version that a worker needs for its tasks. Tasks without one have a queue of their own.
+    /// The handler version that these tasks require. Tasks without a version are in a separate queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<u32>,
     /// Tasks that wait for a worker.
     pub waiting: u64,
     /// Tasks whose delay has not elapsed.
     pub delayed: u64,
-    /// Tasks that a worker has.
+    /// Tasks that a worker has claimed.
     pub claimed: u64,
-    /// How long the oldest has waited for a worker; 0 when none waits.
+    /// How long the oldest task has waited for a worker. 0 if no task is waiting.
     pub oldest_waiting_ms: i64,
-    /// Agents online that could take them.
+    /// The number of online agents that could claim these tasks.
     pub workers: usize,
 }

@@ -61,7 +61,7 @@ pub struct AppLimits {
     /// Concurrent connections.
     #[serde(default)]
     pub connections_max: Option<u32>,
-    /// Messages that are sent in a calendar month (UTC).
+    /// The maximum number of messages per calendar month (UTC).
     #[serde(default)]
     pub messages_per_month_max: Option<u64>,
     /// Frames per second per connection, with bursts of twice that. Capped by `limits.messages_per_socket`.
@@ -241,7 +241,7 @@ impl Serialize for Patterns {
 impl<'de> Deserialize<'de> for Patterns {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Self::read(Vec::deserialize(deserializer)?)
-            .map_err(|text| D::Error::custom(format_args!("{text:?} is no pattern")))
+            .map_err(|text| D::Error::custom(format_args!("{text:?} is not a valid channel pattern")))
     }
 }
 

@@ -19,7 +19,7 @@ pub const REQUESTS: &[FrameEntry] = &[
     frame(
         "subscribe",
         "Subscribes to a channel, or to all channels matching a pattern, and joins presence.",
-        r#"{"type":"object","required":["type","channel"],"properties":{"type":{"const":"subscribe"},"channel":{"type":"string","minLength":1,"maxLength":256},"requestId":{"type":"string","minLength":1,"maxLength":128},"includeSenderMetadata":{"type":"boolean","default":false},"since":{"type":"integer","minimum":0,"description":"On a channel with history: replay the messages after this seq."},"last":{"type":"integer","minimum":0,"description":"On a channel with history: replay this many recent messages."},"group":{"type":"string","minLength":1,"maxLength":64,"description":"To share the messages with the other members of a group."},"slots":{"type":"integer","minimum":0,"maximum":100,"description":"In a group: to hold so many messages at once, each until done or release."}}}"#,
+        r#"{"type":"object","required":["type","channel"],"properties":{"type":{"const":"subscribe"},"channel":{"type":"string","minLength":1,"maxLength":256},"requestId":{"type":"string","minLength":1,"maxLength":128},"includeSenderMetadata":{"type":"boolean","default":false},"since":{"type":"integer","minimum":0,"description":"On a channel with history: replay the messages after this seq."},"last":{"type":"integer","minimum":0,"description":"On a channel with history: replay this many recent messages."},"group":{"type":"string","minLength":1,"maxLength":64,"description":"The group to join. The messages are divided among its members."},"slots":{"type":"integer","minimum":0,"maximum":100,"description":"How many messages this group member processes at once. A done or release frame frees a slot."}}}"#,
     ),
     frame(
         "unsubscribe",
@@ -29,7 +29,7 @@ pub const REQUESTS: &[FrameEntry] = &[
     frame(
         "publish",
         "Publishes to all subscribers of a channel except this connection.",
-        r#"{"type":"object","required":["type","channel","data"],"properties":{"type":{"const":"publish"},"channel":{"type":"string","minLength":1,"maxLength":256},"data":{},"requestId":{"type":"string","minLength":1,"maxLength":128},"idempotencyKey":{"type":"string","minLength":1,"maxLength":128,"description":"On a channel that keeps its messages: what is sent again under the same key within a day is published once."}}}"#,
+        r#"{"type":"object","required":["type","channel","data"],"properties":{"type":{"const":"publish"},"channel":{"type":"string","minLength":1,"maxLength":256},"data":{},"requestId":{"type":"string","minLength":1,"maxLength":128},"idempotencyKey":{"type":"string","minLength":1,"maxLength":128,"description":"On a channel with history, messages with the same key are published only once within a day."}}}"#,
     ),
     frame(
         "send",
@@ -38,7 +38,8 @@ pub const REQUESTS: &[FrameEntry] = &[
     ),
     frame(
         "intervention",
-        "Asks a person a question, which is stored until answered; with an id, returns its status.",
+        "Asks a person a question, which is stored until it is answered. If you pass an id, returns the \
+         status of that question.",
         r#"{"type":"object","required":["type"],"properties":{"type":{"const":"intervention"},"id":{"type":"string","format":"uuid"},"to":{"type":"string","minLength":1,"maxLength":128},"question":{},"options":{"type":"array","maxItems":100},"deadline_ms":{"type":"integer","minimum":1,"maximum":2592000000},"default":{},"idempotencyKey":{"type":"string","minLength":1,"maxLength":128},"requestId":{"type":"string","minLength":1,"maxLength":128}}}"#,
     ),
     frame(
@@ -48,13 +49,13 @@ pub const REQUESTS: &[FrameEntry] = &[
     ),
     frame(
         "done",
-        "A message of a group with slots is done.",
+        "Marks a message as processed, in a consumer group with slots.",
         r#"{"type":"object","required":["type","delivery"],"properties":{"type":{"const":"done"},"delivery":{"type":"object","required":["id","attempt"],"properties":{"id":{"type":"string","format":"uuid"},"attempt":{"type":"integer","minimum":1}}},"requestId":{"type":"string","minLength":1,"maxLength":128}}}"#,
     ),
     frame(
         "release",
         "Returns a delivery to its group.",
-        r#"{"type":"object","required":["type","delivery"],"properties":{"type":{"const":"release"},"delivery":{"type":"object","required":["id","attempt"],"properties":{"id":{"type":"string","format":"uuid"},"attempt":{"type":"integer","minimum":1}}},"delay_ms":{"type":"integer","minimum":0,"description":"How long this member does not get it again; 30 s when absent."},"requestId":{"type":"string","minLength":1,"maxLength":128}}}"#,
+        r#"{"type":"object","required":["type","delivery"],"properties":{"type":{"const":"release"},"delivery":{"type":"object","required":["id","attempt"],"properties":{"id":{"type":"string","format":"uuid"},"attempt":{"type":"integer","minimum":1}}},"delay_ms":{"type":"integer","minimum":0,"description":"The delay before this member can receive the message again. Defaults to 30 s."},"requestId":{"type":"string","minLength":1,"maxLength":128}}}"#,
     ),
     frame(
         "renew",
@@ -72,22 +73,22 @@ pub const REQUESTS: &[FrameEntry] = &[
 pub const FRAMES: &[FrameEntry] = &[
     frame(
         "welcome",
-        "The first frame.",
+        "The first frame that the server sends on a new connection.",
         r#"{"type":"object","required":["type","peerId","expiresAt","serverTime","maxMessageSize"],"properties":{"type":{"const":"welcome"},"peerId":{"type":"string"},"expiresAt":{"type":["integer","null"]},"serverTime":{"type":"integer"},"maxMessageSize":{"type":"integer"},"metadata":{"type":"object"}}}"#,
     ),
     frame(
         "ack",
-        "A request with a requestId was done.",
-        r#"{"type":"object","required":["type","requestId"],"properties":{"type":{"const":"ack"},"requestId":{"type":"string"},"id":{"type":"string","format":"uuid","description":"Id of a stored message, or of a question."},"seq":{"type":"integer","description":"Its number in the channel; when subscribing, the seq after which live messages start."},"ts":{"type":"integer"},"recovered":{"type":"boolean","description":"Whether all messages after since were still available."}}}"#,
+        "Confirms that a request with a requestId succeeded.",
+        r#"{"type":"object","required":["type","requestId"],"properties":{"type":{"const":"ack"},"requestId":{"type":"string"},"id":{"type":"string","format":"uuid","description":"Id of a stored message, or of a question."},"seq":{"type":"integer","description":"The sequence number of the message. For a subscription, live messages start after this number."},"ts":{"type":"integer"},"recovered":{"type":"boolean","description":"Whether all messages after since were still available."}}}"#,
     ),
     frame(
         "error",
-        "A frame was refused; the connection goes on.",
+        "A frame was rejected. The connection stays open.",
         r#"{"type":"object","required":["type","code","message"],"properties":{"type":{"const":"error"},"code":{"type":"string"},"message":{"type":"string"},"requestId":{"type":"string"}}}"#,
     ),
     frame(
         "message",
-        "Somebody has published on a channel.",
+        "A message was published on a channel.",
         r#"{"type":"object","required":["type","channel","from","data"],"properties":{"type":{"const":"message"},"channel":{"type":"string"},"from":{"type":"string"},"fromMetadata":{"type":"object"},"data":{},"delivery":{"type":"object","required":["id","attempt"],"properties":{"id":{"type":"string","format":"uuid"},"attempt":{"type":"integer","minimum":1}}},"id":{"type":"string","format":"uuid","description":"Id of a stored message."},"seq":{"type":"integer","description":"Its number in the channel, from 1."},"ts":{"type":"integer","description":"When it was published, in milliseconds since 1970."}}}"#,
     ),
     frame(
@@ -98,16 +99,16 @@ pub const FRAMES: &[FrameEntry] = &[
     frame(
         "intervention",
         "An open question for this peer. Sent to each of its connections, including later ones.",
-        r#"{"type":"object","required":["type","id","status","to","from","question","ts","deadline"],"properties":{"type":{"const":"intervention"},"id":{"type":"string","format":"uuid"},"status":{"const":"open"},"to":{"type":"string"},"from":{"type":"string"},"question":{},"options":{"type":"array"},"default":{},"ts":{"type":"integer"},"deadline":{"type":"integer","description":"Until when it may be answered, in milliseconds since 1970."}}}"#,
+        r#"{"type":"object","required":["type","id","status","to","from","question","ts","deadline"],"properties":{"type":{"const":"intervention"},"id":{"type":"string","format":"uuid"},"status":{"const":"open"},"to":{"type":"string"},"from":{"type":"string"},"question":{},"options":{"type":"array"},"default":{},"ts":{"type":"integer"},"deadline":{"type":"integer","description":"The deadline for answering, in Unix milliseconds."}}}"#,
     ),
     frame(
         "intervention_reply",
-        "A question is settled: sent to its addressee and its asker.",
+        "A question was answered, was cancelled or expired. Sent to the question's sender and recipient.",
         r#"{"type":"object","required":["type","id","status","to","ts"],"properties":{"type":{"const":"intervention_reply"},"id":{"type":"string","format":"uuid"},"status":{"enum":["answered","default","expired","cancelled"]},"to":{"type":"string"},"answer":{},"ts":{"type":"integer"}}}"#,
     ),
     frame(
         "presence",
-        "First a snapshot of the channel's other peers, then joins and leaves.",
+        "The first frame lists the channel's other peers. Later frames report joins and leaves.",
         r#"{"type":"object","required":["type","channel","joined","left"],"properties":{"type":{"const":"presence"},"channel":{"type":"string"},"joined":{"type":"array","items":{"type":"object","required":["peerId"],"properties":{"peerId":{"type":"string"},"metadata":{"type":"object"}}}},"left":{"type":"array","items":{"type":"object","required":["peerId"],"properties":{"peerId":{"type":"string"},"metadata":{"type":"object"}}}}}}"#,
     ),
     frame(
@@ -117,7 +118,7 @@ pub const FRAMES: &[FrameEntry] = &[
     ),
     frame(
         "pong",
-        "The answer to a ping.",
+        "The response to a ping.",
         r#"{"type":"object","required":["type"],"properties":{"type":{"const":"pong"}}}"#,
     ),
 ];

@@ -27,13 +27,13 @@ const INVALID_DEFAULT: Problem = Problem::Invalid("default must be one of the op
 pub struct Question {
     /// The peer that may answer, on any of its connections.
     pub to: String,
-    /// Who asks; `server` when absent. A peer asks as itself.
+    /// The sender's id. Defaults to `server`. A question from a peer always uses that peer's id.
     pub from: Option<String>,
     /// The question: text or any JSON.
     pub question: Json,
     /// Up to 100 permitted answers; any answer is accepted when absent.
     pub options: Option<Vec<Json>>,
-    /// How long it may be answered, in milliseconds: up to 30 days.
+    /// How long the question stays open, in milliseconds. At most 30 days.
     #[serde(alias = "deadlineMs")]
     pub deadline_ms: u64,
     /// The answer that applies if the deadline passes.
@@ -68,9 +68,9 @@ pub struct Intervention {
     pub id: InterventionId,
     /// The current status.
     pub status: Status,
-    /// Who may answer.
+    /// The peer that can answer.
     pub to: String,
-    /// Who asks.
+    /// The sender of the question.
     pub from: String,
     /// The question: text or any JSON.
     pub question: Json,
@@ -82,7 +82,7 @@ pub struct Intervention {
     pub default: Option<Json>,
     /// When it was asked, in milliseconds since 1970.
     pub ts: i64,
-    /// Until when it may be answered.
+    /// The deadline for answering.
     pub deadline: i64,
     /// The answer.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "given")]

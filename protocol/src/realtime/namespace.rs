@@ -18,14 +18,16 @@ pub const HISTORY_MS_MAX: u64 = 30 * 86_400_000;
 /// Maximum length of a group name.
 const GROUP_BYTES_MAX: usize = 64;
 
-pub(super) const INVALID_SINCE: Problem = Problem::Invalid("since must be a seq, a whole number from 0.");
-pub(super) const INVALID_LAST: Problem = Problem::Invalid("last must be a whole number from 0.");
+pub(super) const INVALID_SINCE: Problem =
+    Problem::Invalid("`since` must be a sequence number (a non-negative integer).");
+pub(super) const INVALID_LAST: Problem = Problem::Invalid("`last` must be a non-negative integer.");
 pub(super) const INVALID_GROUP: Problem =
     Problem::Invalid("group must be a string of 1 to 64 bytes, without control characters.");
 pub const INVALID_SLOTS: Problem =
-    Problem::Invalid("slots must be a whole number from 0 to 100, and needs a group.");
-const UNKNOWN_OPTION: Problem =
-    Problem::Invalid("channel may have only since, last, group and slots after its question mark.");
+    Problem::Invalid("`slots` must be an integer from 0 to 100, and requires `group`.");
+const UNKNOWN_OPTION: Problem = Problem::Invalid(
+    "The query string of a channel name can contain only `since`, `last`, `group` and `slots`.",
+);
 
 /// A channel's history limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -19,7 +19,7 @@ enum Part {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a pattern has 1 to 256 printable characters")]
+#[error("a pattern must have 1 to 256 printable characters")]
 pub struct InvalidPattern;
 
 /// The active match states: bit `n` is set if the input so far can match the first `n` parts.

@@ -119,18 +119,24 @@ impl Kind {
             Self::Stalled => "The agent has open tasks and has completed none for a while.",
             Self::OfflineWithTasks => "The agent went offline with tasks in progress.",
             Self::DeadLetters => "Messages to the agent could not be delivered.",
-            Self::FiguresDropped => "The analytics store is unavailable or lagging; figures are lost.",
-            Self::NoWorker => "Tasks wait in the queue, and no worker takes them.",
-            Self::NoHost => "Hosted agents wait, and no host runs them.",
-            Self::StuckTasks => "Tasks have been pending, or without their provider, for too long.",
+            Self::FiguresDropped => {
+                "The analytics store is unavailable or slow, so some analytics data is being lost."
+            }
+            Self::NoWorker => "Tasks are waiting in the queue, but no worker is claiming them.",
+            Self::NoHost => "Hosted agents are waiting to run, but no host is available.",
+            Self::StuckTasks => {
+                "Some tasks have been pending for too long, or their provider has been offline for too long."
+            }
             Self::Quota => {
-                "The owner's data is near its quota or has reached it; at the quota, new work is refused."
+                "The owner's stored data is near or at its quota. Once the quota is reached, new work is rejected."
             }
-            Self::DiskFull => {
-                "The store's volume has little room left; when it is full, all writes are refused."
+            Self::DiskFull => "The store's disk is almost full. Once it is full, all writes are rejected.",
+            Self::StoreFailing => {
+                "A store operation failed within the last minute. See the node's log for the cause."
             }
-            Self::StoreFailing => "The store has failed within the last minute; the node's log says why.",
-            Self::StoreDamaged => "The store has damaged rows; the node's log and muster doctor name them.",
+            Self::StoreDamaged => {
+                "The store has damaged rows. To list them, run muster doctor or see the node's log."
+            }
             Self::PaymentDispute => {
                 "A payment channel of the agent is frozen until the operator resolves its dispute."
             }

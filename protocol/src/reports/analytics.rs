@@ -156,7 +156,7 @@ fn ended(task: &Task) -> Figures {
     }
 }
 
-/// The time resolution of figures.
+/// The time resolution of analytics.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema,
 )]

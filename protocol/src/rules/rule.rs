@@ -30,7 +30,7 @@ pub enum Every {
     Month,
 }
 
-/// What a task does when its rule's budget is spent.
+/// The action to take when a rule's budget is spent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = RuleThen)]
@@ -41,7 +41,7 @@ pub enum Then {
     Ask,
 }
 
-/// The limits for one value of a rule's `per` tag. Those that are absent are the rule's.
+/// The limits for one value of a rule's `per` tag. Omitted limits default to the rule's limits.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 #[schema(as = RuleException)]
@@ -58,38 +58,40 @@ pub struct Exception {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rule {
-    /// The tags that a task must have, `capability`, `user` and `conversation` among them. All tasks if absent.
+    /// The tags that a task must have for the rule to apply. You can also use `capability`, `user` and `conversation`. By
+    /// default, the rule applies to all tasks.
     #[serde(rename = "match", skip_serializing_if = "is_default")]
     pub wanted: Option<Tags>,
-    /// A tag each of whose values has the limits to itself. Tasks without that tag share them.
+    /// Applies the limits separately to each value of this tag. Tasks without the tag share one set of limits.
     #[serde(skip_serializing_if = "is_default")]
     pub per: Option<String>,
-    /// How many tasks workers may have at once; 0 is a pause.
+    /// The maximum number of tasks running at once. Set it to 0 to pause the matching tasks.
     #[serde(skip_serializing_if = "is_default")]
     pub running: Option<u32>,
     /// How many submitted tasks may be open at once, not counting children. A further submission is rejected with
     /// `open_limit_reached`.
     #[serde(skip_serializing_if = "is_default")]
     pub open: Option<u32>,
-    /// How much of each meter a period may have. The meter `tasks` counts those that get their first worker.
+    /// The maximum amount of each meter per period. The meter `tasks` counts each task when it first starts.
     #[serde(rename = "use", skip_serializing_if = "is_default")]
     pub amounts: Option<Amounts>,
     /// The length of the sliding window for `use`, up to 31 days.
     #[serde(skip_serializing_if = "is_default")]
     pub every_ms: Option<i64>,
-    /// A period of the calendar in place of a sliding window.
+    /// A calendar period to use instead of a sliding window.
     #[serde(skip_serializing_if = "is_default")]
     pub every: Option<Every>,
-    /// For `every`: a name such as `Europe/Berlin`; UTC if absent.
+    /// For `every`: a name such as `Europe/Berlin`. Defaults to UTC.
     #[serde(skip_serializing_if = "is_default")]
     pub time_zone: Option<String>,
-    /// Makes `use` a budget: no step begins once an amount is reached. Without it, steps wait once one is exceeded.
+    /// Turns `use` into a budget, so that no step starts once a limit is reached. Without `then`, steps wait once a limit
+    /// is exceeded.
     #[serde(skip_serializing_if = "is_default")]
     pub then: Option<Then>,
-    /// Whether the values of `per` take turns in a queue, in place of end users.
+    /// Whether the queue alternates between the values of `per`, instead of between end users.
     #[serde(skip_serializing_if = "is_default")]
     pub fair: Option<bool>,
-    /// Other limits for single values of `per`.
+    /// Overrides the limits for specific values of `per`.
     #[serde(skip_serializing_if = "is_default")]
     pub exceptions: Option<BTreeMap<String, Exception>>,
 }
@@ -118,8 +120,15 @@ impl Rule {
         self.wanted.iter().try_for_each(|wanted| wanted.check_wanted("match"))?;
         match &self.per {
             Some(per) => tags::check_name(per, "per")?,
-            None if self.is_fair() => return Err(invalid("fair", "needs per, the tag that takes turns")),
-            None if self.exceptions.is_some() => return Err(invalid("exceptions", "needs per")),
+            None if self.is_fair() => {
+                return Err(invalid(
+                    "fair",
+                    "needs `per`, which specifies the tag whose values share the capacity",
+                ));
+            }
+            None if self.exceptions.is_some() => {
+                return Err(invalid("exceptions", "is allowed only when `per` is set"));
+            }
             None => {}
         }
         self.check_use()?;
@@ -151,7 +160,10 @@ impl Rule {
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let Err(problem) = self.check_zone(None) else { return Vec::new() };
-        vec![format!("The stored rule keeps its zone, which has no summer time. {}", problem.sentence())]
+        vec![format!(
+            "The existing rule keeps its time zone, which does not follow daylight saving time. {}",
+            problem.sentence()
+        )]
     }
 
     #[must_use]
@@ -187,13 +199,16 @@ impl Rule {
         self.all_amounts().try_for_each(|amounts| amounts.check_limits("use"))?;
         let meters = self.meters();
         if self.time_zone.is_some() && self.every.is_none() {
-            return Err(invalid("time_zone", "needs every to be day or month"));
+            return Err(invalid("time_zone", "is allowed only when `every` is \"day\" or \"month\""));
         }
         if matches!(self.then, Some(Then::Fail | Then::Ask)) && meters.contains(TASKS) {
-            return Err(invalid("then", "can only be wait for the meter tasks"));
+            return Err(invalid("then", "must be \"wait\" in a rule that limits the `tasks` meter"));
         }
         if self.then == Some(Then::Ask) && self.every_ms.is_some() {
-            return Err(invalid("then", "can only be ask if every is day or month, for which a yes counts"));
+            return Err(invalid(
+                "then",
+                "cannot be \"ask\" unless `every` is \"day\" or \"month\", because an approval applies to one such period",
+            ));
         }
         match (meters.len(), self.every_ms, self.every) {
             (0, None, None)
@@ -201,16 +216,18 @@ impl Rule {
             {
                 Ok(())
             }
-            (0, None, None) => {
-                Err(Refusal::invalid("a rule needs running, open, use or fair, and then needs use"))
+            (0, None, None) => Err(Refusal::invalid(
+                "a rule must set `running`, `open`, `use` or `fair`. A rule that sets `then` must also set `use`",
+            )),
+            (0, ..) => Err(invalid("use", "is missing. Specify a limit such as {\"tasks\": 60}")),
+            (METERS_MAX.., ..) => {
+                Err(invalid("use", "has too many meters. The meters in `exceptions` count towards the limit"))
             }
-            (0, ..) => Err(invalid("use", "is missing, such as {\"tasks\": 60}")),
-            (METERS_MAX.., ..) => Err(invalid("use", "has too many meters, with those of the exceptions")),
             (_, Some(ms), None) if EVERY_MS.contains(&ms) => Ok(()),
             (_, None, Some(_)) => Ok(()),
             _ => Err(invalid(
                 "every_ms",
-                "must be from 100 to 31 days in a rule with use, unless it has every",
+                "must be between 100 milliseconds and 31 days. A rule with `use` must set exactly one of `every_ms` and `every`",
             )),
         }
     }
@@ -259,21 +276,21 @@ impl Rule {
     }
 }
 
-/// What is used of a rule: for all values of its `per` tag together, or for one.
+/// A rule's current usage, either in total or for one value of its `per` tag.
 #[derive(Clone, Debug, Default, Serialize, utoipa::ToSchema)]
 pub struct RuleUse {
-    /// The tasks that workers have; null if the rule does not limit those.
+    /// The number of running tasks. Null if the rule has no `running` limit.
     pub running: Option<u64>,
-    /// The submitted tasks that are open; absent if the rule does not limit those.
+    /// The number of open submitted tasks. Absent if the rule has no `open` limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub open: Option<u64>,
     /// The tasks that wait for this rule, counted up to 10,000.
     pub held: u64,
-    /// The amounts that count now. For a rule with `per`, only for one value.
+    /// The amounts used in the current period. For a rule with `per`, they are reported only for a single value.
     pub used: Option<Amounts>,
 }
 
-/// The fields of a `Rule`, with its use.
+/// The fields of a `Rule`, with its current usage.
 #[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
 pub struct RuleView {
     pub name: String,
@@ -283,7 +300,7 @@ pub struct RuleView {
     #[schema(value_type = BTreeMap<String, Json>)]
     pub rule: Rule,
     pub in_use: RuleUse,
-    /// Where a rule from an earlier release may not do what was meant.
+    /// Warnings about a rule from an earlier release that may not behave as intended.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }

@@ -30,9 +30,9 @@ const FIELD_RULES: [&str; 6] = [
     "seconds must be from 0 to 59",
     "minutes must be from 0 to 59",
     "hours must be from 0 to 23",
-    "days of the month must be from 1 to 31, or L for the last",
-    "months must be from 1 to 12, or names",
-    "days of the week must be from 0 to 7, or names",
+    "days of the month must be from 1 to 31, or L for the last day",
+    "months must be from 1 to 12, or names such as JAN",
+    "days of the week must be from 0 to 7, or names such as MON",
 ];
 /// How many values each field has.
 const FIELD_SIZES: [u32; 6] = [60, 60, 24, 31, 12, 7];
@@ -71,12 +71,12 @@ impl Cron {
         }
         let typed = expression.trim().to_lowercase().replace(['–', '—'], "-").replace(", ", ",");
         if typed.contains("tz=") {
-            return Err(invalid("must not name a zone: put that into time_zone"));
+            return Err(invalid("must not include a time zone. Set time_zone instead"));
         }
         let nickname = NICKNAMES.iter().find(|(name, _)| *name == typed);
         if nickname.is_none() && typed.starts_with('@') {
             return Err(invalid(
-                "knows @hourly, @daily, @weekly, @monthly and @yearly; every_ms sets an interval",
+                "the supported shortcuts are @hourly, @daily, @weekly, @monthly and @yearly. For an interval, use every_ms",
             ));
         }
         let typed = nickname.map_or(typed.as_str(), |(_, fields)| fields);
@@ -86,9 +86,9 @@ impl Cron {
                 fields.insert(0, "0".into());
                 ""
             }
-            6 => "; of six fields, the first is the second",
+            6 => ". In an expression with six fields, the first field is the seconds",
             _ => {
-                let message = "must have five fields (minute, hour, day, month, day of the week), or six with the second first";
+                let message = "must have five fields (minute, hour, day, month, day of the week), or six fields starting with the seconds";
                 return Err(invalid(message));
             }
         };
@@ -96,7 +96,9 @@ impl Cron {
             let mut alone = ["*"; 6];
             alone[place] = &fields[place];
             if parse(&alone.join(" ")).is_none() {
-                return Err(invalid(format!("its {rule}, alone or in lists, rising ranges and steps{note}")));
+                return Err(invalid(format!(
+                    "{rule}. Lists, ascending ranges and steps are also allowed{note}"
+                )));
             }
         }
         Ok(Self { fields, zone })

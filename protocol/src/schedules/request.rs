@@ -21,7 +21,7 @@ use crate::tasks::record::tags::Tags;
 pub(super) const KEPT_MS: i64 = 7 * DAY_MS;
 const TEN_YEARS_MS: i64 = 3_660 * DAY_MS;
 
-/// What a schedule does at its time if the task of its last run has not ended.
+/// The policy for a run that becomes due while the previous run's task is still open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = ScheduleIfBusy)]
@@ -37,31 +37,31 @@ pub enum IfBusy {
 /// Declares a schedule, with one of `cron`, `every_ms`, `at` and `after_ms`.
 #[derive(Clone, Debug, Default, Deserialize, utoipa::ToSchema)]
 pub struct ScheduleRequest {
-    /// Five fields, or six with the second first, or a name such as `@daily`.
+    /// A cron expression with five fields, or six fields starting with the seconds. Shortcuts such as `@daily` also work.
     pub cron: Option<String>,
     /// An interval of a second or more. The first run is one interval from now.
     pub every_ms: Option<i64>,
-    /// One time, such as `2027-01-31T08:00:00Z`. With `time_zone` it needs no offset.
+    /// Runs once at this time, such as `2027-01-31T08:00:00Z`. The offset is optional if `time_zone` is set.
     pub at: Option<String>,
-    /// One time, so long after this request. Each further request moves it.
+    /// Runs once after this delay. Repeating the request restarts the delay.
     pub after_ms: Option<i64>,
-    /// With `after_ms`: further requests postpone the run until at most this long after the first of them.
+    /// Limits how long repeated requests with `after_ms` can postpone the run, measured from the first request.
     pub latest_ms: Option<i64>,
-    /// For `cron` and `at`: a name such as `Europe/Berlin`; UTC if absent.
+    /// For `cron` and `at`: a name such as `Europe/Berlin`. Defaults to UTC.
     #[serde(alias = "timezone")]
     pub time_zone: Option<String>,
-    /// `skip` when absent, or `queue` for a single time.
+    /// Defaults to `skip` for a recurring schedule, and to `queue` for a one-time schedule.
     pub if_busy: Option<IfBusy>,
-    /// How late a run may begin, as after an outage; a day when absent, 7 days at most.
+    /// How late a run can start, for example after an outage. Defaults to one day, and can be at most 7 days.
     pub late_ms: Option<i64>,
-    /// Delays all runs by the same part of this time, which differs from schedule to schedule; a day at most.
+    /// Spreads load by delaying each schedule by a fixed offset between zero and this value. At most one day.
     pub spread_ms: Option<i64>,
-    /// Makes each run a turn of this conversation, with the task's input as its instruction. For a worker it is that of
-    /// its task when absent, and none if `null`.
+    /// Makes each run a turn of this conversation, with the task's input as its instruction. For a worker, it defaults to
+    /// the current task's conversation. Send `null` for no conversation.
     #[serde(default, deserialize_with = "given")]
     #[schema(value_type = Option<String>)]
     pub conversation: Option<Option<String>>,
-    /// What each run submits, without `key`, `parent_task_id` and `external_client`.
+    /// The task that each run submits. It must not include `key`, `parent_task_id` or `external_client`.
     #[schema(required, value_type = TaskRequest)]
     pub task: Option<Json>,
 }
@@ -103,8 +103,9 @@ impl ScheduleRequest {
     ) -> Result<(Definition, TaskRequest), Refusal> {
         let timing = self.timing(now)?;
         let latest_at = self.latest_at(now)?;
-        let task =
-            self.task.ok_or_else(|| invalid("task", "is missing, such as {\"capability\": \"digest\"}"))?;
+        let task = self.task.ok_or_else(|| {
+            invalid("task", "is missing. Specify the task to run, such as {\"capability\": \"digest\"}")
+        })?;
         check_document(&task, "task", limit!(limits, schedule_task_bytes_max))?;
         let definition = Definition {
             if_busy: self.if_busy.unwrap_or(if timing.repeats() { IfBusy::Skip } else { IfBusy::Queue }),
@@ -132,22 +133,21 @@ impl ScheduleRequest {
             problem = cron.check_steps().err();
             match cron.with_both_day_fields() {
                 Some(both) if is_stored => warnings.push(format!(
-                    "The stored schedule keeps its meaning, and runs on days that match either day field. \
-                     To require both, as crontab does, declare it as {both}"
+                    "The existing schedule still runs when either the day of the month or the day of \
+                     the week matches. To require both, as crontab does, declare it as {both}"
                 )),
                 Some(both) => *expression = both,
                 None => {}
             }
         } else if has_zone && self.every_ms.is_some() {
-            let message =
-                "does not apply to an interval, which counts elapsed time; to keep a local hour, use cron";
+            let message = "cannot be used with an interval, which measures elapsed time. To run at a fixed local time, use `cron`";
             problem = Some(invalid("time_zone", message));
         } else if has_zone && self.after_ms.is_some() {
-            warnings.push("time_zone does not apply to a delay; for a local time, use at".to_owned());
+            warnings.push("time_zone does not apply to a delay. To run at a local time, use `at`".to_owned());
         }
         match problem {
             Some(problem) if is_stored => warnings.push(format!(
-                "The stored schedule keeps its meaning, but a new one would be rejected. {}",
+                "The existing schedule still runs as before, but a new schedule with these settings would be rejected. {}",
                 problem.sentence()
             )),
             Some(problem) => return Err(problem),
@@ -163,7 +163,10 @@ impl ScheduleRequest {
     fn latest_at(&self, now: Timestamp) -> Result<Option<Timestamp>, Refusal> {
         let Some(ms) = self.latest_ms else { return Ok(None) };
         if self.after_ms.is_none_or(|after_ms| ms < after_ms) {
-            return Err(invalid("latest_ms", "needs after_ms, and must be at least as long"));
+            return Err(invalid(
+                "latest_ms",
+                "must be used with after_ms, and must not be less than after_ms",
+            ));
         }
         Ok(Some(now.plus_ms(within("latest_ms", ms, 0..=TEN_YEARS_MS)?)))
     }
@@ -174,7 +177,7 @@ impl ScheduleRequest {
             (Some(expression), None, None, None) => {
                 let time_zone = zone.iana_name().unwrap_or("UTC").to_owned();
                 let first = Cron::read(expression, zone)?.next_after(now);
-                first.ok_or_else(|| invalid("cron", "never comes: none of its months has such a day"))?;
+                first.ok_or_else(|| invalid("cron", "the expression never matches, because the specified day does not exist in the specified months"))?;
                 Ok(Timing::Cron { expression: expression.trim().to_owned(), time_zone })
             }
             (None, Some(ms), None, None) => within("every_ms", ms, 1_000..=TEN_YEARS_MS).map(Timing::EveryMs),
@@ -192,7 +195,9 @@ impl ScheduleRequest {
             (None, None, None, Some(ms)) => {
                 Ok(Timing::At(now.plus_ms(within("after_ms", ms, 0..=TEN_YEARS_MS)?)))
             }
-            _ => Err(Refusal::invalid("a schedule needs exactly one of cron, every_ms, at and after_ms")),
+            _ => Err(Refusal::invalid(
+                "a schedule must set exactly one of `cron`, `every_ms`, `at` and `after_ms`",
+            )),
         }
     }
 }
@@ -221,23 +226,35 @@ impl Definition {
         let task: TaskRequest = unknown_fields::read(self.task.as_str())?;
         if task.key.is_some() || task.parent_task_id.is_some() {
             let field = if task.key.is_some() { "key" } else { "parent_task_id" };
-            return Err(invalid(field, "is not for a schedule, whose runs are tasks of their own"));
+            return Err(invalid(
+                field,
+                "cannot be used in a schedule, because each run creates an independent task",
+            ));
         }
         if task.agreement_id.is_some() {
             return Err(invalid(
                 "agreement_id",
-                "is not for a schedule, because an agreement pays for one task",
+                "cannot be used in a schedule, because an agreement pays for only one task",
             ));
         }
         if task.up_to.is_some() {
-            return Err(invalid("up_to", "is not for a schedule. Let its task call a child with it"));
+            return Err(invalid(
+                "up_to",
+                "cannot be used in a schedule. The scheduled task can call a child task with up_to instead",
+            ));
         }
         if task.external_client.is_some() {
-            return Err(invalid("external_client", "is that of the schedule: name it in the query"));
+            return Err(invalid(
+                "external_client",
+                "must be set on the schedule, not on its task. Pass it in the query string",
+            ));
         }
         let is_empty = task.input.as_ref().is_none_or(|input| ["null", "\"\""].contains(&input.as_str()));
         if self.conversation.is_some() && is_empty {
-            return Err(invalid("input", "is missing: in a conversation it is the turn's instruction"));
+            return Err(invalid(
+                "input",
+                "is missing. A schedule in a conversation uses the input as the turn's instruction",
+            ));
         }
         let tags = task.tags.unwrap_or_default().inheriting(&self.inherited_tags)?;
         Ok(TaskRequest { tags: Some(tags), ..task })

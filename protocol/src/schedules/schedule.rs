@@ -13,7 +13,7 @@ use crate::rules::rule::check_name;
 
 const RUNS_MAX: usize = 10;
 
-/// What became of one of a schedule's times.
+/// The outcome of a scheduled run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = ScheduleOutcome)]
@@ -28,14 +28,14 @@ pub enum Outcome {
     Refused,
 }
 
-/// One of a schedule's times, or a run by hand.
+/// A scheduled or manual run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = ScheduleRun)]
 pub struct Run {
     pub due_at: Timestamp,
     pub outcome: Outcome,
     pub task_id: Option<TaskId>,
-    /// Why it has no task.
+    /// The reason why the run did not create a task.
     pub reason: Option<String>,
 }
 
@@ -205,7 +205,10 @@ impl Schedule {
         }
         let due_at = newest.plus_ms(delay_ms);
         if self.is_too_late(due_at, now) {
-            self.note(Run::without_task(due_at, Outcome::Missed, "it was more than late_ms ago"), now);
+            self.note(
+                Run::without_task(due_at, Outcome::Missed, "the run was overdue by more than late_ms"),
+                now,
+            );
             return None;
         }
         Some(due_at)

@@ -22,7 +22,7 @@ pub struct ScheduleView {
     pub cron: Option<String>,
     pub time_zone: Option<String>,
     pub every_ms: Option<i64>,
-    /// Its single time, also if that was given as `after_ms`.
+    /// The run time of a one-time schedule, including a schedule created with `after_ms`.
     pub at: Option<Timestamp>,
     /// With `latest_ms`: the time beyond which the pending run cannot be postponed.
     pub latest_at: Option<Timestamp>,
@@ -33,11 +33,12 @@ pub struct ScheduleView {
     #[schema(value_type = Object)]
     pub task: Json,
     pub paused: bool,
-    /// Up to three; none while it is paused. A schedule that has no time left is deleted after 7 days.
+    /// Up to three upcoming run times. Empty while the schedule is paused. A schedule without future runs is deleted after
+    /// 7 days.
     pub next_times: Vec<Timestamp>,
-    /// The last ten, newest first.
+    /// The last ten runs, newest first.
     pub runs: Vec<Run>,
-    /// In the response to a declaration: where the schedule may not do what was meant.
+    /// Warnings about settings that may not behave as intended. Returned when you create or replace the schedule.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }

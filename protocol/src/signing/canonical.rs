@@ -25,7 +25,7 @@ const PLACE_CHARS_MAX: usize = 100;
 /// # Errors
 /// [`ErrorCode::InvalidPayload`] with the path of the value that has no canonical form.
 pub fn canonical(name: &str, document: &Json) -> Result<Vec<u8>, Refusal> {
-    let unreadable = |_| Refusal::invalid("the document has no canonical form (RFC 8785)");
+    let unreadable = |_| Refusal::invalid("the document cannot be converted to canonical JSON (RFC 8785)");
     let text: &RawValue = serde_json::from_str(document.as_str()).map_err(unreadable)?;
     check_unambiguous(text, &mut name.to_owned())?;
     let value: serde_json::Value = document.parse().map_err(unreadable)?;
@@ -43,7 +43,7 @@ fn check_unambiguous(value: &RawValue, place: &mut String) -> Result<(), Refusal
             for (name, inner) in &fields {
                 let _infallible = write!(place, "{}{name}", if length == 0 { "" } else { "." });
                 if !names.insert(name.as_str()) {
-                    return Err(refuse(place, "stands twice in its object"));
+                    return Err(refuse(place, "is a duplicate key"));
                 }
                 check_unambiguous(inner, place)?;
                 place.truncate(length);
@@ -58,7 +58,10 @@ fn check_unambiguous(value: &RawValue, place: &mut String) -> Result<(), Refusal
             }
         }
         Some(b'-' | b'0'..=b'9') if !is_kept(text) => {
-            return Err(refuse(place, "a number that a double does not keep whole; write it as a string"));
+            return Err(refuse(
+                place,
+                "the number would lose precision as a 64-bit float, so write it as a string",
+            ));
         }
         _ => {}
     }
@@ -66,7 +69,7 @@ fn check_unambiguous(value: &RawValue, place: &mut String) -> Result<(), Refusal
 }
 
 fn refuse(place: &str, what: &str) -> Refusal {
-    let message = format!("{what} (what is signed or hashed needs a canonical form, RFC 8785)");
+    let message = format!("{what} (signed or hashed data must be convertible to canonical JSON, RFC 8785)");
     if place.is_empty() {
         return Refusal::invalid(message);
     }

@@ -247,7 +247,7 @@ impl Message<'_> {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "dedup_key",
-                "cannot be \"-\", which stands for none",
+                "cannot be \"-\", because signed statements use that value for a missing key",
             ));
         }
         let key = self.dedup_key.unwrap_or(ABSENT);

@@ -5,10 +5,10 @@ use serde::{Deserialize, Serialize};
 use crate::base::json::is_default;
 use crate::base::time::Timestamp;
 
-/// A line of a handler's log, as its worker sends it.
+/// A line of a handler's log. The caller must be the worker sends it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NewLogLine {
-    /// A line whose id the task has already is dropped, so that a replay adds nothing.
+    /// The line's id. Lines with a duplicate id are dropped, so that a replay does not log them twice.
     pub id: String,
     /// The key of the record that wrote it.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -16,11 +16,11 @@ pub struct NewLogLine {
     /// The name of that record.
     #[serde(default, skip_serializing_if = "is_default")]
     pub step: Option<String>,
-    /// In Unix milliseconds of the worker's clock.
+    /// The time on the worker's clock, in Unix milliseconds.
     pub at_ms: i64,
     /// Such as `info` or `error`.
     pub level: String,
-    /// One of over 4,000 characters loses its middle.
+    /// The message. Messages longer than 4,000 characters are truncated in the middle.
     pub message: String,
 }
 

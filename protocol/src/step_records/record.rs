@@ -8,7 +8,7 @@ use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 
 text_forms! {
-    /// What kind of operation a record is about.
+    /// The kind of operation that a record describes.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
     #[serde(rename_all = "snake_case")]
     pub enum StepKind {
@@ -37,7 +37,7 @@ text_forms! {
 }
 
 text_forms! {
-    /// How far an operation has come.
+    /// The status of an operation.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
     #[serde(rename_all = "snake_case")]
     pub enum StepStatus {
@@ -66,17 +66,17 @@ impl StepStatus {
     }
 }
 
-/// One operation of a handler, as its worker writes it and a later claim brings it.
+/// The record of one handler operation. The worker writes it, and later claims include it for replay.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct StepRecord {
     /// Identifies the record within its task. Records are numbered from 1, each after its `parent`.
     pub number: u32,
-    /// Grows with each write within the task. A write does not replace one with a higher revision.
+    /// Increases with each write within the task. A write is ignored if the stored record has a higher revision.
     pub revision: u32,
-    /// What a replay knows the operation by.
+    /// The key that identifies the operation during a replay.
     pub key: String,
     pub kind: StepKind,
-    /// For people.
+    /// The display name.
     pub name: String,
     pub status: StepStatus,
     /// The number of the record that contains it.
@@ -85,22 +85,22 @@ pub struct StepRecord {
     /// A hash of its arguments.
     #[serde(default, skip_serializing_if = "is_default")]
     pub digest: Option<String>,
-    /// How often it has been begun.
+    /// The number of times that the operation has started.
     #[serde(default)]
     pub tries: u32,
-    /// The attempt that ran it last; 0 if it ran in the task of which this is a retry.
+    /// The attempt that last ran the operation. 0 if a retry inherited the record from the original task.
     #[serde(default)]
     pub attempt: u32,
     /// When it began, in Unix milliseconds of the worker's clock.
     #[serde(default)]
     pub started_ms: i64,
-    /// When it ended, likewise.
+    /// When it ended, in Unix milliseconds of the worker's clock.
     #[serde(default, skip_serializing_if = "is_default")]
     pub ended_ms: Option<i64>,
-    /// The highest `order` when it began.
+    /// The highest `order` of any record at the time this operation began.
     #[serde(default)]
     pub began: u32,
-    /// Its place among the operations that have ended.
+    /// The operation's position in order of completion.
     #[serde(default, skip_serializing_if = "is_default")]
     pub order: Option<u32>,
     /// The id of the question that it asks.
@@ -109,19 +109,19 @@ pub struct StepRecord {
     /// The child that it calls.
     #[serde(default, skip_serializing_if = "is_default")]
     pub child: Option<TaskId>,
-    /// The number of the event that it has taken.
+    /// The number of the event that the operation received.
     #[serde(default, skip_serializing_if = "is_default")]
     pub event: Option<u32>,
-    /// Whether a replay has passed it over.
+    /// Whether a replay skipped this record.
     #[serde(default, skip_serializing_if = "is_default")]
     pub left_behind: bool,
-    /// Whether it ran between a failure and the end of that try, as a refund does.
+    /// Whether the operation ran after a failure in the same try, for example to issue a refund.
     #[serde(default, skip_serializing_if = "is_default")]
     pub cleanup: bool,
     /// `{"type", "message"}`
     #[serde(default, skip_serializing_if = "is_default")]
     pub error: Option<Json>,
-    /// Any JSON about the task's own stream. A retry has another stream, and so does not get it.
+    /// Any JSON that refers to the task's stream. A retry does not inherit it, because a retry has a new stream.
     #[serde(default, skip_serializing_if = "is_default")]
     pub marks: Option<Json>,
     /// Any other JSON that the worker needs in a replay.
@@ -152,7 +152,7 @@ impl StepRecord {
 pub struct ClaimedRecord {
     #[serde(flatten)]
     pub record: StepRecord,
-    /// What a waiting record has been waiting for: the `answer` part, or its child as it ended.
+    /// The result that a waiting record was waiting for: the `answer` part, or the finished child.
     #[serde(skip_serializing_if = "is_default")]
     pub outcome: Option<Json>,
     /// If the outcome is an answer: when it was given, or when its question expired.
@@ -160,11 +160,11 @@ pub struct ClaimedRecord {
     pub answered_at: Option<Timestamp>,
 }
 
-/// Some of a task's records, by their numbers.
+/// A page of a task's records, ordered by number.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct RecordPage {
     pub records: Vec<ClaimedRecord>,
-    /// Where the next page begins, as `from` of `GET /tasks/{id}/records`; `null` after the last.
+    /// Pass this as `from` to `GET /tasks/{id}/records` for the next page. `null` on the last page.
     #[schema(required)]
     pub next: Option<u32>,
 }

@@ -37,7 +37,11 @@ fn check(record: &mut StepRecord, limits: &Limits) -> Result<(), Refusal> {
     let refused = |code, what: &str| Refusal::field(code, "records", what);
     let limit = limit!(limits, steps_per_task_max);
     if record.number as usize > limit.value {
-        return Err(refused(ErrorCode::LimitReached, "are too many for one task").at(&limit));
+        return Err(refused(
+            ErrorCode::LimitReached,
+            "the task has too many step records. Move some steps into child tasks",
+        )
+        .at(&limit));
     }
     let limit = limit!(limits, step_result_bytes_max);
     if let Some(bytes) = record.result.as_ref().map(|result| result.as_bytes().len())
@@ -47,7 +51,10 @@ fn check(record: &mut StepRecord, limits: &Limits) -> Result<(), Refusal> {
         return Err(refused(ErrorCode::InvalidPayload, &what).at(&limit));
     }
     if record.parent.is_some_and(|parent| parent >= record.number) {
-        return Err(refused(ErrorCode::InvalidPayload, "must number a record after its parent"));
+        return Err(refused(
+            ErrorCode::InvalidPayload,
+            "a record's number must be greater than its parent's number",
+        ));
     }
     record.error = record.error.take().map(|error: Json| fit_error(error, limits.task_error_bytes_max));
     Ok(())
@@ -115,7 +122,7 @@ mod tests {
         assert!(refusal_of(StepRecord { number: 11, ..first.clone() }).contains("steps_per_task_max"));
         let large = StepRecord { result: Some(Json::of("large")), ..first.clone() };
         assert!(refusal_of(large).contains("step_result_bytes_max"));
-        assert!(refusal_of(StepRecord { parent: Some(1), ..first }).contains("after its parent"));
+        assert!(refusal_of(StepRecord { parent: Some(1), ..first }).contains("greater than its parent"));
     }
 
     #[test]

@@ -17,7 +17,7 @@ use crate::step_records::writes::StepWrites;
 use crate::wire::topic::event;
 
 text_forms! {
-    /// Which view of the conversation a chunk belongs to.
+    /// Whether a chunk is chat text or part of the result.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
     #[serde(rename_all = "lowercase")]
     pub enum ChunkKind {

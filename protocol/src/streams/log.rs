@@ -277,7 +277,7 @@ pub fn join_cursor(payload: &str) -> Result<Option<u64>, Refusal> {
             .and_then(read_seq)
             .map(Some)
             .ok_or_else(|| {
-                Refusal::field(ErrorCode::InvalidPayload, "after_seq", "must be a whole number from 0")
+                Refusal::field(ErrorCode::InvalidPayload, "after_seq", "must be a non-negative integer")
             }),
         _ => Ok(AFTER_SEQ_ALIASES.iter().find_map(|name| read_seq(sent.get(*name)?))),
     }

@@ -196,7 +196,10 @@ impl Part {
             && part.get("output").or(part.get("error")).is_none()
             && !part.is("denied")
         {
-            return Err(invalid("output", "is missing: a result has output, error, or denied: true".into()));
+            return Err(invalid(
+                "output",
+                "is missing. A tool result must have `output`, `error` or `denied: true`".into(),
+            ));
         }
         Ok(part)
     }

@@ -30,7 +30,7 @@ impl TaskRequest {
         if is_discount && handlers.only_priced().is_none() && agreed_capability(&agreement.terms).is_none() {
             return Err(misfit(
                 "agreement_id",
-                "must name the capability in its terms, because the provider has several prices",
+                "the agreement's terms must specify the capability, because the provider has several prices",
             ));
         }
         Ok(())
@@ -40,20 +40,23 @@ impl TaskRequest {
     pub fn apply_agreement(&mut self, agreement: &Document) -> Result<(), Refusal> {
         let invalid = |field, message: &str| Err(misfit(field, message));
         if agreement.task_id.is_some() {
-            return invalid("agreement_id", "is about a task that already exists");
+            return invalid(
+                "agreement_id",
+                "the agreement was negotiated for an existing task, and cannot pay for a new task",
+            );
         }
         if *self.provider_agent_id.get_or_insert(agreement.provider_agent_id) != agreement.provider_agent_id {
-            return invalid("provider_agent_id", "is not the provider that has signed the agreement");
+            return invalid("provider_agent_id", "must be the provider that signed the agreement");
         }
         if *self.price.get_or_insert(agreement.amount) != agreement.amount {
-            let refusal = Refusal::field(ErrorCode::AmountMismatch, "price", "is not the agreed amount");
+            let refusal = Refusal::field(ErrorCode::AmountMismatch, "price", "must equal the agreed amount");
             return Err(refusal.with("expected", &agreement.amount));
         }
         let Some(capability) = agreed_capability(&agreement.terms) else { return Ok(()) };
         if self.capability.is_empty() {
             self.capability = capability;
         } else if normalized(&self.capability) != normalized(&capability) {
-            return invalid("capability", "is not the one in the agreement's terms");
+            return invalid("capability", "must match the capability in the agreement's terms");
         }
         Ok(())
     }

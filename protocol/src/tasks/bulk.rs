@@ -24,37 +24,37 @@ pub enum ActionName {
     Answer,
 }
 
-/// Acts on the caller's tasks that match all of its filters. An unknown field is refused, since it may be meant as one.
+/// Acts on the caller's tasks that match all filters. Unknown fields are rejected, because they may be misspelled filters.
 #[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BulkRequest {
     pub action: ActionName,
-    /// Only counts.
+    /// Counts the matching tasks without changing them.
     pub dry_run: Option<bool>,
-    /// The `cursor` of the previous answer.
+    /// The `cursor` from the previous response.
     pub cursor: Option<String>,
     /// For `answer`: the question's id.
     pub question: Option<String>,
-    /// For `answer`: `true` or `false` for an approval, and otherwise JSON that fits the question's schema. A text
-    /// such as `no` or `40` is converted if the schema asks for another type.
+    /// The value for the `answer` action. Use `true` or `false` for an approval, or JSON that matches the question's
+    /// schema. A string such as `no` or `40` is converted to the schema's type.
     #[serde(default, deserialize_with = "given")]
     pub value: Option<Json>,
-    /// A retry takes `cancelled` tasks only if this says so.
+    /// Filters by status. A bulk retry includes cancelled tasks only if this is `cancelled`.
     pub status: Option<TaskStatus>,
-    /// As in the list of tasks.
+    /// The same filter as in `GET /tasks`.
     pub capability: Option<String>,
-    /// As in the list of tasks.
+    /// The same filter as in `GET /tasks`.
     pub external_client: Option<String>,
-    /// An object, or a text as in the list of tasks.
+    /// Filters by tags. Send an object, or a string in the format of `GET /tasks`.
     #[schema(value_type = Option<Object>)]
     pub tags: Option<Json>,
-    /// As in the list of tasks.
+    /// The same filter as in `GET /tasks`.
     pub error_type: Option<String>,
-    /// As in the list of tasks.
+    /// The same filter as in `GET /tasks`.
     pub failed_step: Option<String>,
-    /// As in the list of tasks.
+    /// The same filter as in `GET /tasks`.
     pub created_after: Option<String>,
-    /// As in the list of tasks.
+    /// The same filter as in `GET /tasks`.
     pub created_before: Option<String>,
 }
 
@@ -72,8 +72,7 @@ impl Action {
         let mut answer = answer.clone();
         let question = task.questions().find(|open| open.id == answer.question);
         if let (Some(question), Some(value)) = (question, answer.value.as_mut()) {
-            let message =
-                "must be true or false for an approval, and otherwise JSON that fits the question's schema";
+            let message = "must be true or false for an approval. For other questions, it must match the question's schema";
             *value = question.fitted(value).ok_or_else(|| invalid("value", message))?;
         }
         Ok(AnswersRequest::new(vec![answer]))
@@ -91,13 +90,13 @@ impl BulkRequest {
         let mut selection = self.selection(now)?;
         let capability = self.capability.iter().map(|name| (CAPABILITY.to_owned(), name.clone()));
         if self.capability.is_some() && selection.tags.iter().any(|(name, _)| name == CAPABILITY) {
-            return Err(invalid("capability", "is among the tags too"));
+            return Err(invalid("capability", "is also specified in `tags`. Specify it only once"));
         }
         selection.tags = Tags::from_iter(capability).with(&selection.tags);
         let has_others = self.status.is_some() || self.external_client.is_some();
         if selection == Selection::default() && !has_others && self.action == ActionName::Cancel {
             return Err(Refusal::invalid(
-                "name a filter, such as tags or status: this would cancel all tasks",
+                "this request would cancel all tasks. Add a filter, such as tags or status",
             ));
         }
         Ok((action, selection))
@@ -122,7 +121,7 @@ impl BulkRequest {
             ("created_before", self.created_before.as_deref()),
         ];
         let blank = filters.into_iter().find(|(_, text)| text.is_some_and(|text| text.trim().is_empty()));
-        blank.map_or(Ok(()), |(field, _)| Err(invalid(field, "is empty: fill it in, or leave it out")))
+        blank.map_or(Ok(()), |(field, _)| Err(invalid(field, "is empty. Provide a value, or omit the field")))
     }
 
     fn action(&self) -> Result<Action, Refusal> {
@@ -137,9 +136,11 @@ impl BulkRequest {
             (ActionName::Retry, None, None) => Ok(Action::Retry),
             (ActionName::Cancel, None, None) => Ok(Action::Cancel),
             (ActionName::Retry | ActionName::Cancel, ..) => {
-                Err(invalid("action", "takes no question or value"))
+                Err(invalid("action", "must be \"answer\" when `question` or `value` is set"))
             }
-            (ActionName::Answer, None, _) => Err(invalid("question", "is missing: the id of the question")),
+            (ActionName::Answer, None, _) => {
+                Err(invalid("question", "is missing. Specify the id of the question to answer"))
+            }
             (ActionName::Answer, _, None) => Err(invalid("value", "is missing")),
             (ActionName::Answer, Some(question), value) => {
                 Ok(Action::Answer(Box::new(Answer { question, value, ..Answer::default() })))
@@ -160,7 +161,7 @@ impl BulkRequest {
     }
 }
 
-/// A task that the action has failed for.
+/// A task for which the action failed.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub struct BulkRefusal {
     pub task_id: TaskId,
@@ -168,7 +169,7 @@ pub struct BulkRefusal {
     pub message: String,
 }
 
-/// What one request has done.
+/// The result of a bulk request.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub struct BulkResult {
     /// The tasks that matched before this request, counted up to 10,000.
@@ -176,7 +177,7 @@ pub struct BulkResult {
     /// The tasks that this request has acted on; 100 at most.
     pub done: usize,
     pub refused: Vec<BulkRefusal>,
-    /// Send the request again with it, until it is null.
+    /// Repeat the request with this cursor until it is null.
     pub cursor: Option<String>,
 }
 

@@ -192,7 +192,11 @@ impl StreamState {
             return Err(already_complete(closing));
         }
         if seq == 0 && self.base == Some(1) {
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "seq", "this stream begins at 1"));
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "seq",
+                "must be at least 1, because this stream started at 1",
+            ));
         }
         let bytes = self.bytes.saturating_add(size as u64);
         // A seq so far away that the chunks before it do not fit: the stream could never end.

@@ -13,7 +13,7 @@ impl Task {
         if total <= up_to {
             return Ok(());
         }
-        Err(Refusal::field(ErrorCode::InvalidAmount, "charged", "is above the task's up_to")
+        Err(Refusal::field(ErrorCode::InvalidAmount, "charged", "must not exceed the task's up_to amount")
             .with("max", &up_to))
     }
 

@@ -15,7 +15,7 @@ use crate::streams::chunk::{ChunkKind, ChunkPart, NewCheckpoint, NewChunk};
 use crate::streams::part::{Part, PartKind};
 use crate::streams::piece::{self, Piece};
 
-/// A chunk as its producer sends it, by any of the paths.
+/// A chunk that a worker sends, in the same format on every transport.
 #[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
 pub struct ChunkRequest {
     /// The task, unless the path or topic identifies it.
@@ -25,7 +25,7 @@ pub struct ChunkRequest {
     #[serde(default, deserialize_with = "piece::from_json")]
     #[schema(value_type = String)]
     pub content: Option<Piece>,
-    /// `chat`, or `artifact` (when absent).
+    /// `chat` or `artifact` (default).
     #[schema(value_type = Option<ChunkKind>)]
     pub kind: Option<Json>,
     /// An object.
@@ -42,9 +42,9 @@ pub struct ChunkRequest {
     /// or `raw`. Only text has `content`.
     #[schema(value_type = Option<Object>)]
     pub part: Option<Json>,
-    /// With a `step` part: any JSON, which commits with the step and arrives with the next claim.
+    /// Any JSON to store atomically with a `step` part. The next claim includes it.
     pub checkpoint: Option<Json>,
-    /// With a `step` part: step records that are new or have changed. They commit with the step.
+    /// New or changed step records, which are stored atomically with a `step` part.
     pub records: Option<Vec<StepRecord>>,
     /// With a `step` part: new lines of the handler's log.
     pub logs: Option<Vec<NewLogLine>>,
@@ -57,7 +57,7 @@ impl ChunkRequest {
     /// `unauthorized`; `invalid_payload` when it names none at all.
     pub fn task(&self) -> Result<TaskId, Refusal> {
         if self.task_id.as_ref().is_none_or(|id| ["null", "\"\""].contains(&id.as_str())) {
-            let message = "is missing: the id of the task that the chunk belongs to";
+            let message = "is missing. Specify the id of the task that the chunk belongs to";
             return Err(Refusal::field(ErrorCode::InvalidPayload, "task_id", message));
         }
         let text: Option<String> = self.task_id.as_ref().and_then(|id| id.parse().ok());
@@ -117,7 +117,11 @@ fn read_part(
     let part = sent.map(|sent| Part::read(&sent, "part", PartKind::OF_WORKERS)).transpose()?;
     let of_step = checkpoint.as_ref().map(|_| "checkpoint").or(steps.as_ref().map(|_| "records"));
     if let Some(field) = of_step.filter(|_| part.as_ref().is_none_or(|part| part.kind != PartKind::Step)) {
-        return Err(Refusal::field(ErrorCode::InvalidPayload, field, "needs a part of type step"));
+        return Err(Refusal::field(
+            ErrorCode::InvalidPayload,
+            field,
+            "is allowed only with a part of type step",
+        ));
     }
     let Some(mut part) = part else { return Ok(None) };
     if part.kind != PartKind::Text && !content.is_empty() {
@@ -133,7 +137,7 @@ fn read_part(
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "part.text",
-                "must be left out: the text is in content",
+                "must be omitted. Send the text in `content`",
             ));
         }
         _ => {}

@@ -43,7 +43,7 @@ pub fn shown_id(id: CleanupId) -> String {
 }
 
 text_forms! {
-    /// The endings after which a cleanup runs.
+    /// The task outcomes for which a cleanup runs.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
     #[serde(rename_all = "snake_case")]
     pub enum CleanupCondition {
@@ -66,7 +66,7 @@ pub struct DeferRequest {
     capability: String,
     /// Any JSON of up to 64 KiB.
     input: Option<Json>,
-    /// `always` when absent.
+    /// When the cleanup runs. Defaults to `always`.
     when: Option<CleanupCondition>,
 }
 
@@ -90,7 +90,7 @@ impl DeferRequest {
         if worker.owner.is_none() && !has(&worker.capabilities, &capability) {
             return Err(misfit(
                 "capability",
-                "must be one of this agent's own, because the agent has no owner",
+                "must be one of this agent's own capabilities, because the agent has no owner",
             ));
         }
         let (step, when) = (id_of(&[self.step.as_bytes()]), self.when.unwrap_or_default());
@@ -113,7 +113,7 @@ pub struct WithdrawCleanupRequest {
     pub attempt: Option<u32>,
     /// The `key` of the step record that makes this request. A retry that keeps the record also keeps the withdrawal.
     step: String,
-    /// The id that deferring the cleanup has returned.
+    /// The id that was returned when the cleanup was registered.
     id: String,
 }
 
@@ -193,7 +193,7 @@ impl CleanupChange {
     }
 }
 
-/// What has become of a cleanup.
+/// The status of a cleanup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum CleanupStatus {
@@ -221,7 +221,8 @@ pub struct CleanupView {
 pub fn check_none_submitted(cleanups: &[CleanupView]) -> Result<(), Refusal> {
     let Some(cleanup) = cleanups.iter().find(|cleanup| cleanup.task_id.is_some()) else { return Ok(()) };
     let message = format!(
-        "is missing: the cleanup '{}' was submitted when the task ended, and may have undone earlier steps. Name the first step to run again",
+        "is missing: the cleanup '{}' was submitted when the task ended, and may have undone earlier \
+         steps. Set `from` to the first step to run again",
         cleanup.capability
     );
     Err(misfit("from", message))

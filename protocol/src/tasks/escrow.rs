@@ -44,13 +44,14 @@ impl Task {
         }
         if let Some(price) = agent.handlers.terms(&self.capability).price {
             let message = format!(
-                "must be at least {price}, which the agent asks for this capability, and be held in escrow"
+                "must be at least {price}, which is the agent's price for this capability. Your account \
+                 must be funded, so that the price can be held in escrow"
             );
             return Err(Refusal::field(ErrorCode::InvalidAmount, "price", message).with("expected", &price));
         }
         let message = format!(
-            "price must be at least {}, the agent's base_price, and be held in escrow from a funded account \
-             (tasks.require_base_price)",
+            "price must be at least {}, which is the agent's base_price. Your account must be funded, \
+             so that the price can be held in escrow (tasks.require_base_price)",
             agent.default_price()
         );
         Err(Refusal::field(ErrorCode::InvalidAmount, "price", message)

@@ -121,24 +121,24 @@ pub struct HiringView<'a> {
 pub struct HireRequest {
     /// The requested capability; defaults to the agent's first.
     pub capability: Option<String>,
-    /// Given to the agent.
+    /// The input for the agent.
     pub input: Option<Json>,
-    /// What the hirer would pay at most.
+    /// The maximum price that the hirer will pay.
     pub max_price: Option<Amount>,
-    /// What the hirer pays; the agent's base price when absent.
+    /// The price that the hirer pays. Defaults to the agent's base price.
     pub price: Option<Amount>,
     /// The hirer's agent to act as the client, if the credential does not identify one.
     pub client_agent_id: Option<AgentId>,
     /// Whether to wait for an agent that is offline.
     #[serde(default)]
     pub queue: bool,
-    /// As for a task.
+    /// See the task field of the same name.
     pub tags: Option<Tags>,
-    /// Makes the task a child of one that the caller works on. Like any child, it then waits for an agent that is offline.
+    /// A task that the caller is working on. The new task becomes its child, and waits if the hired agent is offline.
     pub parent_task_id: Option<TaskId>,
-    /// Always refused. `POST /tasks` takes an agreement.
+    /// Not supported for hirings. Use `POST /tasks` instead.
     pub agreement_id: Option<AgreementId>,
-    /// Always refused. `POST /tasks` takes it.
+    /// Not supported for hirings. Use `POST /tasks` instead.
     pub up_to: Option<Amount>,
 }
 

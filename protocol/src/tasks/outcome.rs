@@ -37,7 +37,7 @@ impl Completion {
 /// Why a task failed: a sentence, or an object with a `type`.
 #[derive(Debug, Default, Deserialize, utoipa::ToSchema)]
 pub struct Failure {
-    /// A sentence, or `{"type"?, "message"?, "details"?}`. One over the size limit loses its middle.
+    /// A sentence, or `{"type"?, "message"?, "details"?}`. An error over the size limit is truncated in the middle.
     error: Option<Json>,
     /// A human-readable reason.
     error_reason: Option<LossyString>,
@@ -56,7 +56,7 @@ pub struct Failure {
     retry: Option<bool>,
     /// Delay before the retry; defaults to 2 s, doubling each time.
     retry_in_ms: Option<i64>,
-    /// Whether a step has used up its own tries. The task then becomes a dead letter, whatever tries it has left.
+    /// Whether a step has used all of its tries. The task then becomes a dead letter, even if the task has tries left.
     exhausted: Option<bool>,
 }
 
@@ -146,7 +146,8 @@ pub struct Withdrawal {
     reason: Option<LossyString>,
     /// Alias of `reason`.
     message: Option<LossyString>,
-    /// Whether to cancel every open descendant, also below a completed child. The task itself may then have ended.
+    /// Whether to cancel all open descendants, including those of completed children. This also works on a task that has
+    /// ended.
     descendants: Option<bool>,
 }
 

@@ -57,9 +57,13 @@ fn read_time(text: &str, field: &'static str, now: Timestamp) -> Result<Timestam
         return Ok(time);
     }
     duration::parse_ms(text).map(|ms| now.plus_ms(-ms.abs())).map_err(|error| {
-        let cause =
-            if error == InvalidDuration::Unknown { String::new() } else { format!(". In an age, {error}") };
-        let message = format!("must be a time such as 2026-03-01T08:00Z, a day, or an age such as 2h{cause}");
+        let cause = if error == InvalidDuration::Unknown {
+            String::new()
+        } else {
+            format!(". If you meant an age: {error}")
+        };
+        let message =
+            format!("must be a time such as 2026-03-01T08:00Z, a date, or an age such as 2h{cause}");
         Refusal::field(ErrorCode::InvalidPayload, field, message)
     })
 }

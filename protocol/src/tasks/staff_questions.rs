@@ -12,7 +12,7 @@ use crate::base::time::Timestamp;
 /// An open question with `to: "owner"`, and the task that asks it.
 #[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
 pub struct StaffQuestion {
-    /// Its id on the task that asks.
+    /// The question's id within its task.
     pub id: String,
     pub kind: QuestionKind,
     pub to: Respondent,
@@ -23,7 +23,7 @@ pub struct StaffQuestion {
     pub schema: Option<Json>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub extra: Option<Json>,
-    /// The task that asks, and that takes the answer.
+    /// The task that asked the question. Send the answer to this task.
     pub task_id: TaskId,
     pub capability: String,
     pub external_client: Option<String>,

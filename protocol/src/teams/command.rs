@@ -60,7 +60,7 @@ pub struct VoteRequest {
     pub options: Vec<String>,
     /// Defaults to one day.
     pub period_s: Option<u32>,
-    /// An idempotency key: a member opens one vote for each.
+    /// An idempotency key. If the same member repeats it, no second vote is opened.
     pub key: Option<String>,
     /// A task that the caller works on. It gets the result as the event `muster:deal:<vote id>`. The vote then closes once all
     /// members have voted, or when the task ends.

@@ -60,13 +60,14 @@ impl Change {
                     return Err(Refusal::field(
                         ErrorCode::IdempotencyMismatch,
                         "key",
-                        "is that of another escalation",
+                        "is already in use for a different escalation",
                     ));
                 }
                 return Ok(Json::of(&json!({ "id": first.id, "inserted_at": first.at, "duplicate": true })));
             }
             if keys.len() >= KEYS_MAX {
-                let message = format!("a team can have {KEYS_MAX} escalations with a key within a day");
+                let message =
+                    format!("a team can create at most {KEYS_MAX} escalations with a `key` per day");
                 return Err(Refusal::saying(ErrorCode::LimitReached, message));
             }
             keys.push(EscalationKey { key, fingerprint, id, at: now });

@@ -290,7 +290,11 @@ impl Change {
             return Err(ErrorCode::Forbidden.into());
         }
         if agent == self.team.owner {
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "agent_id", "the owner cannot be removed"));
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "agent_id",
+                "the team's owner cannot be removed",
+            ));
         }
         if !self.team.has(agent) {
             return Err(ErrorCode::NotFound.into());
@@ -339,13 +343,13 @@ impl Change {
         limits: &Limits,
     ) -> Result<(), Refusal> {
         if by != self.team.owner {
-            let message = Some("only the owner of the team decides".to_owned());
+            let message = Some("only the team's owner can resolve an escalation".to_owned());
             return Err(Refusal { message, ..ErrorCode::Forbidden.into() }.with("role", "owner"));
         }
         check_size(&request.decision, "decision", limits)?;
         let escalation = request.escalation_id;
         if self.team.resolved.contains(&escalation) {
-            let message = "it was decided already";
+            let message = "the escalation was already resolved";
             return Err(Refusal::field(ErrorCode::AlreadyExists, "escalation_id", message));
         }
         if self.team.resolved.len() >= RESOLVED_MAX {

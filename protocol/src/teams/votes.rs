@@ -68,7 +68,7 @@ impl Change {
         for (place, option) in request.options.iter().enumerate() {
             check_text(option, "options", limit!(limits, name_chars_max))?;
             if request.options.iter().take(place).any(|before| before == option) {
-                return misfit("options", "must not have an item twice".into());
+                return misfit("options", "must not contain duplicates".into());
             }
         }
         let period_s = request.period_s.unwrap_or(VOTE_PERIOD_S);
@@ -81,13 +81,18 @@ impl Change {
         self.team.vote_keys.retain(|known| now < known.closes_at.plus_ms(KEPT_MS));
         if let Some(first) = self.team.vote_keys.iter().find(|known| Some(known.key) == key) {
             if first.fingerprint != fingerprint {
-                return Err(Refusal::field(ErrorCode::IdempotencyMismatch, "key", "is that of another vote"));
+                return Err(Refusal::field(
+                    ErrorCode::IdempotencyMismatch,
+                    "key",
+                    "is already in use for a different vote",
+                ));
             }
             return Ok(Some(first.reply(by, request)));
         }
         if key.is_some() && self.team.vote_keys.len() >= KEYS_MAX {
             let message = format!(
-                "a team can have {KEYS_MAX} votes with a key that are open or have closed within a day"
+                "a team can have at most {KEYS_MAX} votes with a `key`. A vote counts towards this \
+                 limit until a day after it closes"
             );
             return Err(Refusal::saying(ErrorCode::LimitReached, message));
         }
@@ -135,7 +140,7 @@ impl Change {
             Refusal::field(
                 ErrorCode::InvalidPayload,
                 "option",
-                "must be one of the options, or its index from 0",
+                "must be one of the vote's options, or the zero-based index of an option",
             )
         })?;
         let is_new = match vote.ballots.iter_mut().find(|(agent, _)| *agent == by) {

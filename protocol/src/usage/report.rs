@@ -20,19 +20,21 @@ pub const UNTIL_HELD_MS: i64 = 2_500;
 /// A worker asks again so soon, in case the rule has changed.
 const WAIT_MS_MAX: i64 = 60_000;
 
-/// Amounts that a task has used, or is about to.
+/// Amounts that a task has used, or is about to use.
 #[derive(Clone, Debug, Default, Deserialize, utoipa::ToSchema)]
 pub struct UsageReport {
-    /// Unique within the task. A report whose id was counted before adds nothing.
+    /// An id that is unique within the task. A report with a duplicate id is ignored.
     pub id: String,
     #[serde(default)]
     #[schema(required = false)]
     pub amounts: Amounts,
     /// The name of the step that uses them.
     pub step: Option<String>,
-    /// Whether they count only if all rules and the budget have room. Without amounts, it asks whether a step may begin.
+    /// Whether to record the amounts only if all rules and the budget allow them. Without amounts, this checks whether a
+    /// step can start.
     pub acquire: Option<bool>,
-    /// Names the place in line of a request that has to wait, if a later attempt repeats it under another `id`.
+    /// Identifies a waiting request, so that it keeps its queue position if a later attempt repeats it with a different
+    /// `id`.
     pub ticket: Option<String>,
     /// The worker's user, or the worker if it has none, unless that is the client's too. The report then counts for this owner.
     #[serde(skip)]
@@ -40,12 +42,12 @@ pub struct UsageReport {
     pub foreign_owner: Option<[u8; 16]>,
 }
 
-/// The answer to a report.
+/// The response to a usage report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct UsageAnswer {
-    /// If not 0, nothing was acquired: ask again after this time, or when the task is next claimed.
+    /// If this is not 0, nothing was reserved. Retry after this delay, or when the task is next claimed.
     pub wait_ms: i64,
-    /// Whether a budget is spent, so that the worker has to ask before its next step.
+    /// Whether a budget is spent. If so, the worker must check the budget before its next step.
     pub is_spent: bool,
 }
 
@@ -190,13 +192,16 @@ impl UsageReport {
             let wanted = self.amounts.get(need.meter).filter(|_| !cap.asks).unwrap_or(0);
             let opens_at = state.opens_for(ticket, wanted, cap, now);
             if cap.fails && (opens_at.is_some() || wanted > cap.max) {
-                let message = format!("the rule '{}' allows no more {}", need.name, need.meter);
+                let message = format!("the rule '{}' has reached its limit for {}", need.name, need.meter);
                 return Some(Verdict::Refused(
                     Refusal::saying(ErrorCode::BudgetSpent, message).with("rule", need.name),
                 ));
             }
             if wanted > cap.max && cap.max > 0 {
-                let message = format!("has more {} than the rule '{}' ever allows", need.meter, need.name);
+                let message = format!(
+                    "the requested amount of {} exceeds the entire limit of the rule '{}'",
+                    need.meter, need.name
+                );
                 return Some(Verdict::Refused(Refusal::field(ErrorCode::InvalidPayload, "amounts", message)));
             }
             longest = longest.max(opens_at.map(|at| (at.ms_since(now).max(1), place, wanted)));

@@ -8,15 +8,16 @@ use crate::base::time::{DAY_MS, Timestamp};
 use crate::tasks::record::amounts::Amounts;
 use crate::tasks::selection::Selection;
 
-/// What a task has used.
+/// A task's usage.
 #[derive(Clone, Debug, Default, Serialize, utoipa::ToSchema)]
 pub struct TaskUsage {
     pub own: Amounts,
-    /// Together with its descendants, except those of other owners. One that another owner does for a price adds only that price.
+    /// The combined usage of the task and its descendants. For a descendant run by another owner, only its price is
+    /// counted.
     pub tree: Amounts,
-    /// The part of `own` that steps have used, by their names.
+    /// The part of `own` that was used in steps, by step name.
     pub steps: BTreeMap<String, Amounts>,
-    /// All that a root was granted so far.
+    /// The root task's total budget, including approved increases.
     #[schema(required)]
     pub budget: Option<Amounts>,
 }
@@ -55,7 +56,7 @@ pub struct UsageSum {
     /// The start of the interval; `null` without `every`.
     #[schema(required)]
     pub at: Option<Timestamp>,
-    /// `null` without `per`, and for the tasks without that tag.
+    /// The value of the `per` tag. `null` if `per` is not set, or for tasks that lack the tag.
     #[schema(required)]
     pub value: Option<String>,
     pub amounts: Amounts,

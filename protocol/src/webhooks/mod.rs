@@ -99,12 +99,8 @@ impl Events {
         for name in names {
             let known = EventKind::parse(name).filter(|kind| *kind != EventKind::Test).ok_or_else(|| {
                 let names: Vec<_> = Self(u32::MAX).names();
-                Refusal::field(
-                    ErrorCode::InvalidPayload,
-                    "events",
-                    "must have only the names of known events",
-                )
-                .with("events", &names)
+                Refusal::field(ErrorCode::InvalidPayload, "events", "must contain only known event names")
+                    .with("events", &names)
             })?;
             bits |= known.bit();
         }

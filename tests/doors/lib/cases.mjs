@@ -234,7 +234,7 @@ const OPENAI = {
     await assert.rejects(completions.create(doors.completion("fail")), { status: 500, message: `500 ${failure}` });
     assert.equal(worker.claims.length, 1);
     assert.equal((await completions.create(doors.completion("crash"))).choices[0].message.content, "kept again");
-    await assert.rejects(completions.stream(doors.completion("crash")).finalContent(), /cannot take text back/);
+    await assert.rejects(completions.stream(doors.completion("crash")).finalContent(), /cannot retract streamed text/);
   },
   async "closing the connection cancels the task"({ doors, worker, fleet }) {
     const closing = new AbortController();

@@ -156,8 +156,8 @@ export const USAGE_CASES = {
     const told = async (options) =>
       (await failureOf(await page.submit("script", "Hi", { conversation: "c", options }))).message;
     assert.equal(await told([["sorry", "No such order."]]), "No such order.");
-    assert.equal(await told([paid("a", 1), paid("b", 1)]), "The budget for this is spent.");
-    if (project.language !== "hosted") assert.equal(await told([["value", 1]]), "The budget for this is spent.");
+    assert.equal(await told([paid("a", 1), paid("b", 1)]), "The spending limit has been reached.");
+    if (project.language !== "hosted") assert.equal(await told([["value", 1]]), "The spending limit has been reached.");
   },
 
   async "a handler can post, set the title and complete after its budget is spent, but begins no step"(projects) {

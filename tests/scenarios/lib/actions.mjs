@@ -236,7 +236,7 @@ export const ACTIONS = {
  * children that a retry needs, and starting over repeats all that. After one such round, the user stops the later turn instead.
  */
 function mustRetryAtOnce(run, last) {
-  const hasLostChild = ({ type, value }) => type === "raised" && /the earlier child .* was deleted/.test(value);
+  const hasLostChild = ({ type, value }) => type === "raised" && /the child task .* was deleted/.test(value);
   return last?.error?.type === "deadline_exceeded" && openTurn(run) && run.log.some(hasLostChild);
 }
 

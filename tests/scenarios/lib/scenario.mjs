@@ -65,7 +65,7 @@ export const handlerOf = ({ input }) => input?.text || input?.options?.[0]?.[1]?
 export const isOpen = ({ status }) => status === "pending" || status === "in_progress";
 export const isTurn = (task) => Boolean(task.conversation_id) && !task.parent_task_id;
 export const isChat = ({ entry }) => entry !== undefined && entry !== "schedule";
-export const isOverPaidBudget = ({ error }) => /no room for a price/.test(error?.message);
+export const isOverPaidBudget = ({ error }) => /a price of .* would exceed the budget/.test(error?.message);
 export const hasUsedAgreement = ({ error }) => /agreement_used/i.test(JSON.stringify(error));
 
 /** The open negotiations and votes whose handler has no open task. */

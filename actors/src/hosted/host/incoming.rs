@@ -27,14 +27,15 @@ impl Host {
             state.acknowledge();
         }
         match frame {
-            FromHost::Hello(_) => return Err("a host says hello once"),
+            FromHost::Hello(_) => return Err("a host must send hello only once"),
             FromHost::Ack(got) if state.link.acknowledged(got) => {}
-            FromHost::Ack(_) => return Err("so many frames were not sent"),
+            FromHost::Ack(_) => return Err("the host acknowledged more frames than the server sent"),
             FromHost::Of(number, frame) => self.forward(&mut state, line, number, frame, text),
             FromHost::Ask(question, asked) => self.answer(&mut state, question, asked),
             FromHost::Tunnel(number, frame) => {
                 drop(state);
-                let tunnels = self.tunnels.as_ref().ok_or("tunnels need all nodes to be upgraded")?;
+                let tunnels =
+                    self.tunnels.as_ref().ok_or("tunnels are unavailable until every node is upgraded")?;
                 return tunnels.handle_frame(number, frame, &self.classes);
             }
             FromHost::Drain => {
@@ -102,11 +103,14 @@ impl Host {
                 });
                 return;
             }
-            HostRequest::Agent(_) => {
-                Problem { why: format!("a host waits for {most} agents at most"), retry: true }
-            }
+            HostRequest::Agent(_) => Problem {
+                why: format!(
+                    "a host can have at most {most} calls to agents in progress. Retry when a call has finished"
+                ),
+                retry: true,
+            },
             HostRequest::Store(_) | HostRequest::Sync => {
-                "only the code of an agent can ask this".to_owned().into()
+                "this request is allowed only from inside an agent instance".to_owned().into()
             }
             HostRequest::Wrongly(why) => why.into(),
         };

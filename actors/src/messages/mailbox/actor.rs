@@ -99,7 +99,7 @@ impl State {
                 }
                 Todo::Step(step) => {
                     if let Err(error) = self.step(step).await {
-                        tracing::warn!(%error, agent = %self.life.live.agent, "messages cannot be pushed now");
+                        tracing::warn!(%error, agent = %self.life.live.agent, "cannot deliver an agent's messages");
                         self.life.live.inner.lock().mailbox.on_store_error(now_ms, PAUSE_MS);
                     }
                 }
@@ -120,7 +120,7 @@ impl State {
         self.count("requeued", unheard.len());
         if let Err(error) = registry.context.store.requeue_mail(live.agent, unheard).await {
             // The next join still gets them; only their retry counts are not restored.
-            tracing::warn!(%error, agent = %live.agent, "messages cannot be queued again now");
+            tracing::warn!(%error, agent = %live.agent, "cannot requeue an agent's messages");
         }
     }
 
@@ -206,7 +206,7 @@ impl State {
         let found = match read {
             Ok(found) => found,
             Err(error) => {
-                tracing::warn!(%error, agent = %live.agent, "messages cannot be read now");
+                tracing::warn!(%error, agent = %live.agent, "cannot read an agent's messages");
                 return false;
             }
         };

@@ -112,8 +112,7 @@ impl AnalyticsChannel {
         if self.sees_money {
             return Ok(());
         }
-        let message =
-            "what all agents earn is for the operator, unless analytics.global_money says otherwise";
+        let message = "only the operator can read the revenue of all agents. The setting analytics.global_money controls this access";
         Err(Refusal::saying(ErrorCode::Forbidden, message))
     }
 }

@@ -451,7 +451,7 @@ impl OwnedPayload {
     pub fn json(&self) -> Result<&Json, Refusal> {
         match self {
             Self::Json(json) | Self::Cut(json, _) => Ok(json),
-            Self::Binary(_) => Err(Refusal::invalid("this event takes JSON")),
+            Self::Binary(_) => Err(Refusal::invalid("this event requires a JSON payload")),
         }
     }
 

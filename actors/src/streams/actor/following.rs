@@ -410,7 +410,7 @@ impl State {
                 continue;
             }
             if !self.log.append_durable(chunk.clone()) {
-                tracing::error!(task = %self.task.id, seq = chunk.seq, "a gap in what the owner of a stream sent");
+                tracing::error!(task = %self.task.id, seq = chunk.seq, "chunks are missing from the data sent by the node that owns the stream");
                 self.settle(myself);
                 break;
             }

@@ -179,7 +179,7 @@ impl Joined {
             return Ok(());
         }
         let role = side.as_str();
-        let message = format!("only the task's {role} sends this");
+        let message = format!("only the task's {role} can send this event");
         let refusal = Refusal::saying(ErrorCode::Unauthorized, message);
         Err(refusal.with("role", role))
     }

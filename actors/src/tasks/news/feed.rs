@@ -287,7 +287,10 @@ impl Feed {
                 self.news.context.metrics.delivered.inc();
                 return true;
             }
-            Outcome::Full => self.outlet.sink().close(CloseCode::Overloaded, "too slow"),
+            Outcome::Full => self
+                .outlet
+                .sink()
+                .close(CloseCode::Overloaded, "the client is reading presence updates too slowly"),
             Outcome::Gone => {}
         }
         false

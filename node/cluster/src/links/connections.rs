@@ -39,7 +39,7 @@ pub async fn listen(nodes: Arc<Nodes>, listener: TcpListener, tls: Option<Arc<Ce
         let stream = match accepted {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::warn!(%error, "cannot accept other nodes");
+                tracing::warn!(%error, "cannot accept connections from other nodes");
                 tokio::time::sleep(DIAL_INTERVAL).await;
                 continue;
             }
@@ -277,9 +277,9 @@ impl Dialler {
                 }
                 let problem = failure.to_string();
                 if problem == target.problem {
-                    tracing::debug!(place, problem, "still no link");
+                    tracing::debug!(place, problem, "still cannot connect to another node");
                 } else {
-                    tracing::warn!(place, problem, "no link to another node; trying again");
+                    tracing::warn!(place, problem, "cannot connect to another node; retrying");
                     target.problem = problem;
                 }
                 target.next_at_ms = now_ms + wait_ms(target.failures);

@@ -78,10 +78,10 @@ pub enum Failure {
     #[error("refused by the other node: {0}")]
     RefusedByPeer(String),
     /// The address is this process's own.
-    #[error("this is the same process")]
+    #[error("the address leads back to this node")]
     Oneself,
     /// A link to that node already exists.
-    #[error("linked to {0} already")]
+    #[error("already connected to {0}")]
     Linked(NodeKey),
 }
 
@@ -224,17 +224,22 @@ fn check(
     let key = NodeKey { name: node.clone(), incarnation };
     if *cluster != nodes.cluster {
         let ours = &nodes.cluster;
-        return Err(Failure::Refused(format!("{key} is of cluster {cluster}, {} of {ours}", nodes.me)));
+        return Err(Failure::Refused(format!(
+            "{key} belongs to cluster {cluster}, but {} belongs to cluster {ours}",
+            nodes.me
+        )));
     }
     if version < PROTOCOL_VERSION_MIN || version_min > PROTOCOL_VERSION {
         return Err(Failure::Refused(format!(
-            "{key} speaks versions {version_min} to {version}, {} {PROTOCOL_VERSION_MIN} to {PROTOCOL_VERSION}: go by one \
-             version at a time",
+            "{key} supports protocol versions {version_min} to {version}, but {} supports \
+             {PROTOCOL_VERSION_MIN} to {PROTOCOL_VERSION}. Upgrade one version at a time",
             nodes.me
         )));
     }
     if certificate.is_some_and(|certificate| !tls::is_valid_for_node(certificate, node)) {
-        return Err(Failure::Refused(format!("the certificate of {key} is another node's")));
+        return Err(Failure::Refused(format!(
+            "{key} presented a certificate that was issued for another node"
+        )));
     }
     match nodes.admits(&key) {
         Ok(()) => Ok((key, connection)),
@@ -253,7 +258,10 @@ async fn refuse(io: &mut Io, failure: Failure) -> Failure {
 }
 
 async fn refuse_linked(io: &mut Io, peer: &NodeKey) -> Failure {
-    let word = HandshakeMessage::Refused { reason: "there is a link".to_owned(), is_linked: true };
+    let word = HandshakeMessage::Refused {
+        reason: "the two nodes are already connected".to_owned(),
+        is_linked: true,
+    };
     let _told = say(io, &word).await;
     Failure::Linked(peer.clone())
 }

@@ -56,7 +56,7 @@ pub struct NodeStatus {
     pub frames_in_flight: usize,
     /// Number of times the session with the node was reset.
     pub resets: u64,
-    /// Epoch of the session with it.
+    /// The epoch of the session with the node.
     pub epoch: Option<u64>,
 }
 
@@ -188,7 +188,7 @@ pub fn log_partition(before: &Members, now: &Members) {
         (before, now) if before == now => {}
         (_, now) if now.is_empty() => tracing::info!("all nodes reach each other again"),
         (_, now) => {
-            tracing::warn!(nodes = ?now, "these nodes are partly unreachable and own no streams meanwhile")
+            tracing::warn!(nodes = ?now, "these nodes are partly unreachable, and will not own streams until they are reachable again")
         }
     }
 }

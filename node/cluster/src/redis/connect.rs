@@ -78,7 +78,7 @@ impl Server {
                 ));
             }
             ConnectionAddr::Unix(path) => Address::Unix(path.clone()),
-            _ => return Err(refused("an address of an unknown kind")),
+            _ => return Err(refused("this type of address is not supported")),
         };
         // RESP3 interleaves pushed messages with replies on one connection.
         let info = info.redis_settings().clone().set_protocol(ProtocolVersion::RESP3).set_skip_set_lib_name();
@@ -114,7 +114,7 @@ impl Server {
         match self.info.password().filter(|password| !password.is_empty()) {
             // A truncated password would escape redaction, so these errors are replaced entirely.
             Some(_) if text.contains("HELLO") || text.contains("AUTH") => {
-                "it refuses HELLO or AUTH: Redis 6 or newer is needed, and the URL's user and password"
+                "Redis rejected HELLO or AUTH. Use Redis 6 or newer, and check the user and password in the URL"
                     .to_owned()
             }
             Some(password) => text.replace(password, "…"),
@@ -151,7 +151,7 @@ fn client_config(ca: Option<&Path>) -> Result<ClientConfig, ConfigError> {
     let refused = |problem: String| ConfigError(format!("cluster.redis_ca: {problem}"));
     let roots = ca.map_or_else(|| Ok(tls::system_roots()), tls::trusted).map_err(refused)?;
     if roots.is_empty() {
-        return Err(refused("required because the system has no trusted certificates".into()));
+        return Err(refused("must be set, because the system has no trusted certificates".into()));
     }
     tls::client_config(roots).map_err(|error| ConfigError(error.to_string()))
 }

@@ -137,8 +137,9 @@ impl Redis {
         let Parts { config, url, secret, limits, me, environment, metrics } = parts;
         let secret = secret.filter(|secret| secret.len() >= SECRET_BYTES_MIN).ok_or_else(|| {
             ConfigError(format!(
-                "cluster.redis_url: needs MUSTER_CLUSTER_SECRET in the environment, the same at all nodes, of at least \
-                 {SECRET_BYTES_MIN} bytes (`openssl rand -hex 32` makes one): Redis is trusted with nothing"
+                "cluster.redis_url: needs MUSTER_CLUSTER_SECRET in the environment, to encrypt messages \
+                 sent through Redis. Use the same secret of at least {SECRET_BYTES_MIN} bytes on every \
+                 node. You can generate it with `openssl rand -hex 32`"
             ))
         })?;
         let secret = Secret::new(secret, &config.name);
@@ -294,7 +295,7 @@ impl Inner {
                 _ = timer.tick() => {
                     let heard_at_ms = self.heard_at_ms.load(Ordering::Relaxed);
                     if self.environment.monotonic_ms().saturating_sub(heard_at_ms) >= self.silent_after_ms {
-                        return Err("this node does not receive its own announcements".into());
+                        return Err("this node is not receiving the announcements that it publishes to Redis".into());
                     }
                 }
             }
@@ -339,7 +340,7 @@ impl Inner {
             let mut pipeline = redis::Pipeline::with_capacity(batch.len());
             for Queued { channel, frame, .. } in &batch {
                 let sealed = self.sealer.lock().seal(channel, frame);
-                let envelope = sealed.ok_or("a frame could not be sealed")?;
+                let envelope = sealed.ok_or("cannot encrypt a frame")?;
                 pipeline.cmd("PUBLISH").arg(channel).arg(envelope);
             }
             let begun_us = self.environment.monotonic_us();
@@ -435,7 +436,8 @@ impl Inner {
             tracing::warn!(
                 messages,
                 reason = refused.reason(),
-                "messages of Redis are refused: tampering, or a node has another MUSTER_CLUSTER_SECRET"
+                "rejected messages from Redis. They were tampered with, or the nodes have different \
+                 values of MUSTER_CLUSTER_SECRET"
             );
         }
     }

@@ -15,15 +15,15 @@ pub(super) fn check(provider: &IdentityProvider, claims: &Json) -> Result<(), St
         alternatives(&provider.issuer).any(|issuer| plain_issuer(issuer) == plain_issuer(given))
     };
     if !strings(&claims["iss"]).any(is_issuer) {
-        return Err("the token's iss is not the app's jwks.issuer".into());
+        return Err("the token's iss claim does not match the app's jwks.issuer".into());
     }
     let usual = AUDIENCE_CLAIMS.into_iter().find(|name| !claims[*name].is_null());
     let Some(name) = provider.audience_claim.as_deref().or(usual) else {
-        return Err("the token needs the claim aud, azp or client_id".into());
+        return Err("the token must have an `aud`, `azp` or `client_id` claim".into());
     };
     if !strings(&claims[name]).any(|given| alternatives(&provider.audience).any(|audience| audience == given))
     {
-        return Err(format!("the token's {name} is not the app's jwks.audience"));
+        return Err(format!("the token's {name} claim does not match the app's jwks.audience"));
     }
     Ok(())
 }
@@ -85,7 +85,7 @@ mod tests {
             (None, json!({ "iss": "http://idp.example", "aud": "app" }), "token's iss"),
             (None, json!({ "aud": "app" }), "token's iss"),
             (None, json!([ISSUER]), "token's iss"),
-            (None, json!({ "iss": ISSUER }), "needs the claim"),
+            (None, json!({ "iss": ISSUER }), "must have an `aud`"),
             (None, json!({ "iss": ISSUER, "aud": "" }), "token's aud"),
             (None, json!({ "iss": ISSUER, "aud": [], "azp": "app" }), "token's aud"),
             (None, json!({ "iss": ISSUER, "aud": "other", "azp": "app", "client_id": "app" }), "token's aud"),

@@ -107,7 +107,7 @@ pub(super) fn builder(
     let url = format!("{}{}", bucket_url(name, files, &region, environment), folder_path(&files.prefix));
     if !url.parse::<Uri>().is_ok_and(|url| is_http(&url)) {
         return Err(ConfigError(
-            "files.bucket: gives no valid address with files.endpoint and files.region".into(),
+            "files.bucket: the bucket name, files.endpoint and files.region do not form a valid URL".into(),
         ));
     }
     Ok(credentials(&region, environment)?

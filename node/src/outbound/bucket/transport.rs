@@ -52,7 +52,7 @@ fn rejection(peer: &str, response: &Response<Bytes>) -> HttpError {
     let (status, code) = (response.status(), error_code(response.body()));
     let region = response.headers().get("x-amz-bucket-region").and_then(|region| region.to_str().ok());
     let hint = region.map(|region| format!(" (its region is {region})")).unwrap_or_default();
-    let message = format!("{peer} answers {status} {code}{hint}");
+    let message = format!("{peer} returned {status} {code}{hint}");
     if matches!(status.as_u16(), 408 | 429 | 500..) || TRANSIENT_CODES.contains(&code) {
         return transient(message);
     }
@@ -102,7 +102,7 @@ impl HttpService for Transport {
             Ok(Ok(response)) if response.status().is_success() => Ok(response.map(HttpResponseBody::from)),
             Ok(Ok(response)) => Err(rejection(peer, &response)),
             Ok(Err(cause)) => Err(transient(format!("{peer} cannot be reached: {cause}"))),
-            Err(_) => Err(transient(format!("{peer} does not answer"))),
+            Err(_) => Err(transient(format!("{peer} did not respond"))),
         }
     }
 }

@@ -21,7 +21,9 @@ use crate::rest::tasks::{self, NewTask, Reassignment, Role, in_role};
 use crate::rest::views::{Envelope, Refusals, Removed};
 use crate::rest::{messages, queues};
 
-/// Cancels a task and refunds its escrow, as the operator or the owner of its client.
+/// Cancels a task and refunds its escrow.
+///
+/// The caller must be the operator or the owner of the task's client.
 #[utoipa::path(post, path = "/api/v1/admin/tasks/{id}/cancel", request_body = Withdrawal,
     params(("id" = TaskId, Path, description = "The task.")), security(("operator" = []), ("bearer" = [])),
     responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
@@ -39,7 +41,9 @@ pub async fn cancel_task(
     Answer::ok(&task.client_view())
 }
 
-/// Retries a failed or cancelled task as a new one, which its client pays for.
+/// Retries a failed or cancelled task as a new task.
+///
+/// The original client pays for the new task.
 #[utoipa::path(post, path = "/api/v1/admin/tasks/{id}/retry", request_body = Option<RetryRequest>,
     params(("id" = TaskId, Path, description = "The task.")), security(("operator" = []), ("bearer" = [])),
     responses((status = 201, body = Envelope<NewTask<'static>>), Refusals))]
@@ -54,7 +58,7 @@ pub async fn retry_task(
     queues::retry(app, caller, key, Id(id), body).await.inspect(|_| who.audit("retry task", &id))
 }
 
-/// Gives a pending task to another provider, in its client's name.
+/// Reassigns a pending task to another provider, on behalf of the task's client.
 #[utoipa::path(post, path = "/api/v1/admin/tasks/{id}/reassign", request_body = Reassignment,
     params(("id" = TaskId, Path, description = "The task.")), security(("operator" = []), ("bearer" = [])),
     responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
@@ -85,7 +89,9 @@ async fn own_schedule(app: &App, who: &Administrator, id: ScheduleId) -> Result<
     Ok(schedule)
 }
 
-/// Shows a schedule with its whole task, to the operator or the owner of its client.
+/// Returns a schedule with its full task template.
+///
+/// The caller must be the operator or the owner of the schedule's client.
 #[utoipa::path(get, path = "/api/v1/admin/schedules/{id}",
     params(("id" = ScheduleId, Path, description = "The schedule.")), security(("operator" = []), ("bearer" = [])),
     responses((status = 200, body = Envelope<ScheduleView>), Refusals))]
@@ -93,7 +99,9 @@ pub async fn show_schedule_by_id(app: State, who: Administrator, Id(id): Id<Sche
     Answer::ok(&own_schedule(&app, &who, id).await?.view())
 }
 
-/// Pauses or resumes a schedule, as the operator or the owner of its client.
+/// Pauses or resumes a schedule.
+///
+/// The caller must be the operator or the owner of the schedule's client.
 #[utoipa::path(patch, path = "/api/v1/admin/schedules/{id}", request_body = SchedulePatch,
     params(("id" = ScheduleId, Path, description = "The schedule.")), security(("operator" = []), ("bearer" = [])),
     responses((status = 200, body = Envelope<ScheduleView>), Refusals))]
@@ -109,7 +117,9 @@ pub async fn pause_schedule_by_id(
     Answer::ok(&schedule.view())
 }
 
-/// Deletes a schedule, as the operator or the owner of its client. The tasks that it has started go on.
+/// Deletes a schedule.
+///
+/// Tasks that it already started keep running. The caller must be the operator or the owner of the schedule's client.
 #[utoipa::path(delete, path = "/api/v1/admin/schedules/{id}",
     params(("id" = ScheduleId, Path, description = "The schedule.")), security(("operator" = []), ("bearer" = [])),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
@@ -120,7 +130,9 @@ pub async fn remove_schedule_by_id(app: State, who: Administrator, Id(id): Id<Sc
     Answer::ok(&Removed { removed: true })
 }
 
-/// Runs a schedule now, in its client's name. Its `if_busy` applies, and its times stay as they are.
+/// Runs a schedule now, on behalf of its client.
+///
+/// The `if_busy` policy applies, and future run times do not change.
 #[utoipa::path(post, path = "/api/v1/admin/schedules/{id}/run",
     params(("id" = ScheduleId, Path, description = "The schedule.")), security(("operator" = []), ("bearer" = [])),
     responses((status = 200, body = Envelope<Run>), Refusals))]

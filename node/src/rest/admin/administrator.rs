@@ -51,7 +51,7 @@ impl Administrator {
         }
         let caller = app.auth.caller(secret, None, from).await?;
         if caller.principal.user.is_none() {
-            let message = "this is an agent's credential; use the operator's token or a user's token";
+            let message = "an agent key cannot be used here. Use the operator token or a user token";
             return Err(Refusal::saying(ErrorCode::Forbidden, message));
         }
         caller.principal.require(scope)?;
@@ -97,8 +97,7 @@ impl FromRequestParts<Arc<App>> for Administrator {
         let secret = presented_secret(&parts.headers);
         let who = Self::authenticate(app, secret.as_ref(), from, scope_of(parts)).boxed().await?;
         if chosen(header(&parts.headers, &HeaderName::from_static("x-agent-id"))).is_some() {
-            let message =
-                "nobody acts as an agent here; leave out X-Agent-ID, and filter lists with agent_id";
+            let message = "this endpoint does not accept X-Agent-ID. Remove the header, and use agent_id to filter lists";
             return Err(Refusal::saying(ErrorCode::Forbidden, message).into());
         }
         Ok(who)

@@ -20,7 +20,7 @@ pub fn key_of(Pair(class, name): &Pair<String, String>) -> Result<Key, ErrorCode
     Ok(Key { class, name })
 }
 
-/// Shows an instance of a hosted agent with its state and timers, without waking it.
+/// Returns an instance of a hosted agent with its state and timers, without waking it.
 #[utoipa::path(get, path = "/api/v1/admin/instances/{class}/{name}",
     params(("class" = String, Path, description = "The class."), ("name" = String, Path, description = "The instance.")),
     security(("operator" = []), ("bearer" = [])),
@@ -33,7 +33,7 @@ pub async fn show_instance(app: State, who: Administrator, path: Pair<String, St
 #[utoipa::path(get, path = "/api/v1/admin/instances/{class}/{name}/database",
     params(("class" = String, Path, description = "The class."), ("name" = String, Path, description = "The instance.")),
     security(("operator" = []), ("bearer" = [])),
-    responses((status = 200, description = "The file; empty if it has none.", content_type = "application/vnd.sqlite3", body = String), Refusals))]
+    responses((status = 200, description = "The SQLite database file. It is empty if the instance has no database.", content_type = "application/vnd.sqlite3", body = String), Refusals))]
 pub async fn instance_database(
     app: State,
     who: Administrator,
@@ -62,8 +62,9 @@ impl AsRef<[u8]> for File {
     }
 }
 
-/// Deletes an instance with its state, database and timers, and closes its sockets with 1001. A client that connects
-/// again starts an empty one.
+/// Deletes an instance with its state, database and timers.
+///
+/// Its sockets close with code 1001. If a client reconnects, it starts a new, empty instance.
 #[utoipa::path(delete, path = "/api/v1/admin/instances/{class}/{name}",
     params(("class" = String, Path, description = "The class."), ("name" = String, Path, description = "The instance.")),
     security(("operator" = []), ("bearer" = [])),

@@ -91,7 +91,7 @@ impl ListQuery {
         listing: &Listing,
     ) -> Result<Page<Json>, Refused> {
         if listing.list == admin::NODES.list && who.user().is_some() {
-            let message = "only the operator's token shows the nodes";
+            let message = "listing nodes requires the operator token";
             return Err(Refusal::saying(ErrorCode::Forbidden, message).into());
         }
         let typed = Typed {
@@ -102,7 +102,7 @@ impl ListQuery {
         };
         let selection = self.selection().read(app.core.environment.now())?;
         if !listing.by_selection && selection != Selection::default() {
-            return Err(Refusal::invalid("this list has no filter by tags, error or time").into());
+            return Err(Refusal::invalid("this list cannot be filtered by tags, error or time").into());
         }
         let filter = Filter {
             selection,
@@ -125,9 +125,9 @@ fn parameters(listing: &Listing) -> Vec<Parameter> {
     let filters = [
         Some(text("q", &format!("{}.", listing.searches), None)),
         (!listing.statuses.is_empty())
-            .then(|| text("status", "Only those in this state.", Some(listing.statuses.to_vec()))),
-        listing.by_agent.then(|| text("agent_id", "Only those of this agent.", None)),
-        listing.by_capability.then(|| text("capability", "Only those with this capability.", None)),
+            .then(|| text("status", "Filters by status.", Some(listing.statuses.to_vec()))),
+        listing.by_agent.then(|| text("agent_id", "Filters by agent.", None)),
+        listing.by_capability.then(|| text("capability", "Filters by capability.", None)),
     ];
     let selection = ["tags", "error_type", "failed_step", "created_after", "created_before"];
     let selection =
@@ -163,51 +163,55 @@ macro_rules! lists {
 }
 
 lists! {
-    /// Lists agents with their presence and load, newest first. A user's token lists their own.
+    /// Lists agents with their presence and load, newest first. Users see only their own agents.
     agents: "/api/v1/admin/agents", AGENTS, AgentRow;
-    /// Lists tasks, newest first. A user's token lists those of their agents.
+    /// Lists tasks, newest first. Users see only their agents' tasks.
     tasks: "/api/v1/admin/tasks", TASKS, TaskRow;
-    /// Groups the newest 1,000 failed tasks without a retry by capability, error and step. A user's token groups those of their agents.
+    /// Groups failed tasks by capability, error and step. This covers the newest 1,000 failed tasks that were not retried.
+    /// Users see only their agents' tasks.
     failures: "/api/v1/admin/failures", FAILURES, FailureRow;
-    /// Lists the rules of all owners with their use. A user's token lists their own.
+    /// Lists rules with their current usage. Users see only their own rules.
     rules: "/api/v1/admin/rules", RULES, RuleView;
-    /// Lists schedules with their next times and last runs, in no particular order. A user's token lists those of their agents.
+    /// Lists schedules with their next and recent runs, in no particular order. Users see only their agents' schedules.
     schedules: "/api/v1/admin/schedules", SCHEDULES, ScheduleRow;
-    /// Counts queued tasks by capability. A user's token counts those of their agents.
+    /// Counts queued tasks by capability. Users see only their agents' tasks.
     queues: "/api/v1/admin/queues", QUEUES, QueueRow;
-    /// Lists the connections of all nodes, newest first. A user's token lists those of their tokens, agents and apps.
+    /// Lists the connections of all nodes, newest first. Users see only the connections of their tokens, agents and apps.
     connections: "/api/v1/admin/connections", CONNECTIONS, ConnectionRow;
-    /// Lists the instances of hosted agents, by class and name. A user's token lists those of their classes.
+    /// Lists the instances of hosted agents, by class and name. Users see only their own classes.
     instances: "/api/v1/admin/instances", INSTANCES, InstanceRow;
-    /// Lists messages, newest first. A user's token lists those of their agents.
+    /// Lists messages, newest first. Users see only their agents' messages.
     messages: "/api/v1/admin/messages", MESSAGES, MessageRow;
-    /// Lists negotiations, newest first. A user's token lists those of their agents.
+    /// Lists negotiations, newest first. Users see only their agents' negotiations.
     negotiations: "/api/v1/admin/negotiations", NEGOTIATIONS, NegotiationRow;
-    /// Lists balances. A user's token lists their own and their agents'.
+    /// Lists balances. Users see only their own account and their agents' accounts.
     balances: "/api/v1/admin/ledger/balances", BALANCES, BalanceRow;
-    /// Lists ledger entries, newest first. A user's token lists their own and their agents'.
+    /// Lists ledger entries, newest first. Users see only their own account and their agents' accounts.
     transactions: "/api/v1/admin/ledger/transactions", TRANSACTIONS, TransactionRow;
-    /// Lists payment channels in any state. A user's token lists those of their agents.
+    /// Lists payment channels in any state. Users see only their agents' channels.
     payment_channels: "/api/v1/admin/ledger/payment-channels", PAYMENT_CHANNELS, PaymentChannelRow;
-    /// Lists webhooks with their last attempts. A user's token lists their own and their agents'.
+    /// Lists webhooks with their recent attempts. Users see only their own and their agents' webhooks.
     webhooks: "/api/v1/admin/webhooks", WEBHOOKS, WebhookRow;
-    /// Lists active alerts. A user's token lists those of their agents, queues and quota.
+    /// Lists active alerts. Users see only the alerts for their agents, queues and quota.
     alerts: "/api/v1/admin/alerts", ALERTS, AlertRow;
-    /// Lists keys and tokens, without secrets. A user's token lists their own and their agents'.
+    /// Lists keys and tokens, without secrets. Users see only their own tokens and their agents' keys.
     keys: "/api/v1/admin/keys", KEYS, KeyRow;
-    /// Lists owners by their stored bytes, largest first, with their quotas. A user's token lists that user.
+    /// Lists each owner's stored bytes and quota, largest first. Users see only their own storage.
     storage: "/api/v1/admin/storage", STORAGE, StorageRow;
-    /// Lists apps, newest first. A user's token lists their own.
+    /// Lists apps, newest first. Users see only their own apps.
     apps: "/api/v1/admin/apps", APPS, AppRow;
-    /// Lists the keys of apps, without secrets. A user's token lists those of their apps.
+    /// Lists app keys, without secrets. Users see only their own apps' keys.
     app_keys: "/api/v1/admin/app-keys", APP_KEYS, AppKeyRow;
-    /// Lists the channels at `/v1` that have subscribers; `total_count` may count one once per node. A user's token lists those of their apps.
+    /// Lists the channels at `/v1` that have subscribers. `total_count` may count the same channel on several nodes. Users
+    /// see only their own apps' channels.
     channels: "/api/v1/admin/channels", CHANNELS, ChannelRow;
-    /// Lists the nodes that answer, with what they hold and own. For the operator only.
+    /// Lists the reachable nodes and their load. Requires the operator token.
     nodes: "/api/v1/admin/nodes", NODES, NodeRow;
 }
 
-/// Counts agents, connections and open work. A user's token counts their own.
+/// Counts agents, connections and open work.
+///
+/// Users see only their own resources.
 #[utoipa::path(get, path = "/api/v1/admin/overview", security(("operator" = []), ("bearer" = [])),
     responses((status = 200, body = Envelope<Overview>), Refusals))]
 pub async fn overview(app: State, who: Administrator) -> Handled {
@@ -228,11 +232,14 @@ pub struct Matches {
     /// The last segment of the list's path.
     list: &'static str,
     total_count: u64,
-    /// The first ten, as that list gives them.
+    /// The first ten matches, in the format of that list.
     items: Vec<Json>,
 }
 
-/// Searches all lists for an id, or agents, end users' tasks, connections and channels for a text. A user's token searches their own.
+/// Searches by id or text.
+///
+/// An id is looked up in all lists. Text is matched against agents, end users' tasks, connections and channels. Users see
+/// only their own resources.
 #[utoipa::path(get, path = "/api/v1/admin/search", params(SearchQuery), security(("operator" = []), ("bearer" = [])),
     responses((status = 200, body = Envelope<Vec<Matches>>), Refusals))]
 pub async fn search(app: State, who: Administrator, Params(query): Params<SearchQuery>) -> Handled {

@@ -63,8 +63,9 @@ pub struct NewUserStatus {
     status: UserStatus,
 }
 
-/// Suspends a user, or ends the suspension. It covers their tokens, agents and app keys, closes their connections, and
-/// deletes nothing.
+/// Suspends a user, or ends the suspension.
+///
+/// A suspension disables the user's tokens, agents and app keys, and closes their connections. No data is deleted.
 #[utoipa::path(put, path = "/api/v1/admin/users/{id}/status", request_body = NewUserStatus,
     params(("id" = UserId, Path, description = "The user.")),
     responses((status = 200, body = Envelope<User>), Refusals))]
@@ -102,7 +103,7 @@ impl NewToken {
                 return Err(Refusal::field(
                     ErrorCode::InvalidPayload,
                     "scopes",
-                    "must name at least one scope",
+                    "must contain at least one scope",
                 )
                 .into());
             }
@@ -139,8 +140,8 @@ pub async fn list_tokens(app: State, _: Operator, Id(id): Id<UserId>) -> Handled
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct RevokeToken {
-    /// Also revoke the agent keys and app keys it issued, and the keys those issued. Off by default, as it may have
-    /// registered a whole fleet.
+    /// Also revokes every agent key and app key that this token issued, directly or indirectly. Off by default, because
+    /// the token may have registered a whole fleet.
     #[serde(default)]
     derived: bool,
 }
@@ -170,8 +171,10 @@ pub struct NewStatus {
     status: AgentStatus,
 }
 
-/// Sets an agent's status. Suspended and banned agents are disconnected and hidden from discovery. A ban also cancels
-/// the agent's open tasks as a client, and expires the messages it has sent that are still open.
+/// Sets an agent's status.
+///
+/// Suspended and banned agents are disconnected and hidden from discovery. A ban also cancels the open tasks that the
+/// agent submitted, and expires the open messages that it sent.
 #[utoipa::path(put, path = "/api/v1/admin/agents/{id}/status", request_body = NewStatus,
     params(("id" = AgentId, Path, description = "The agent.")),
     responses((status = 200, body = Envelope<AgentView>), Refusals))]
@@ -188,7 +191,7 @@ pub async fn set_agent_status(
     Answer::ok(&AgentView::new(&agent, app.core.online.contains(id), true))
 }
 
-/// Shows the nodes of the cluster and the links to them, as this node sees them.
+/// Returns the nodes of the cluster and the links to them, as this node sees them.
 #[utoipa::path(get, path = "/api/v1/admin/cluster", responses((status = 200, body = Envelope<Status>), Refusals))]
 pub async fn show_cluster(app: State, _: Operator) -> Handled {
     Answer::ok(&cluster_status(&app))
@@ -225,12 +228,12 @@ pub async fn crash_stream(app: State, _: Operator, Id(id): Id<TaskId>) -> Handle
 pub struct MoveClock {
     /// Milliseconds: forward, or back if negative.
     advance_ms: i64,
-    /// Whether to delete what has expired now, instead of within 30 seconds.
+    /// Whether to delete expired data immediately, instead of within 30 seconds.
     #[serde(default)]
     purge: bool,
 }
 
-/// Where the clock stands.
+/// The time after the clock was moved.
 #[derive(Serialize, ToSchema)]
 pub struct ClockMoved {
     /// The time at this node.

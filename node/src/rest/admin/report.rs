@@ -11,7 +11,9 @@ use crate::rest::extract::{Id, State};
 use crate::rest::tasks::{self, Role};
 use crate::rest::views::{Envelope, Refusals};
 
-/// Explains a task: its queueing, attempts and waits with their reasons, its children, and its answer so far.
+/// Returns a report on a task.
+///
+/// The report includes queue times, attempts, waits, children and the output so far.
 #[utoipa::path(get, path = "/api/v1/admin/tasks/{id}",
     params(("id" = TaskId, Path, description = "The task.")), security(("operator" = []), ("bearer" = [])),
     responses((status = 200, body = Envelope<TaskReport>), Refusals))]

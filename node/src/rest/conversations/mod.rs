@@ -41,7 +41,7 @@ const WAIT_MS_MAX: u64 = 30_000;
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct OwnerParams {
-    /// For an agent: that of this end user, in place of its own.
+    /// Lets an agent access this end user's conversation instead of the agent's own conversation.
     external_client: Option<String>,
 }
 
@@ -58,21 +58,22 @@ fn id_of(
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ListParams {
-    /// For an agent: those of this end user, in place of its own.
+    /// Lets an agent list this end user's conversations instead of the agent's own conversations.
     external_client: Option<String>,
-    /// Only those whose title has all these words, in any case. One request searches 10,000 titles.
+    /// Returns only conversations whose title contains all these words, ignoring case. One request searches up to 10,000
+    /// titles.
     search: Option<String>,
     /// Maximum number of items.
     limit: Option<usize>,
     /// The `cursor` of the previous page.
     cursor: Option<String>,
-    /// With `wait_ms`: the `meta.revision` of the list that the caller has.
+    /// The `meta.revision` from your previous response. Use it with `wait_ms`.
     after: Option<String>,
-    /// Waits up to so long, and at most 30 seconds, for the list to differ from `after`.
+    /// How long to wait for the list to change from the revision in `after`. At most 30 seconds.
     wait_ms: Option<u64>,
 }
 
-/// Lists the caller's conversations, the one with the newest turn first.
+/// Lists the caller's conversations, with the most recently active first.
 #[utoipa::path(get, path = "/api/v1/conversations", params(ListParams),
     responses((status = 200, body = Envelope<Vec<ConversationView>>), Refusals))]
 pub async fn list(
@@ -105,7 +106,7 @@ pub async fn list(
     Ok(Answer::page(&page, Conversation::view)?.at_revision(revision(&page.items, page.total)))
 }
 
-/// Shows a conversation.
+/// Returns a conversation.
 #[utoipa::path(get, path = "/api/v1/conversations/{name}",
     params(("name" = String, Path, description = "The conversation."), OwnerParams),
     responses((status = 200, body = Envelope<ConversationView>), Refusals))]
@@ -134,7 +135,9 @@ pub async fn update(
     )
 }
 
-/// Stops a conversation, and erases the input, output, chunks and messages of its turns and their children. Its schedules go too.
+/// Stops and deletes a conversation.
+///
+/// This erases the input, output, chunks and messages of its turns and their children. Its schedules are also deleted.
 #[utoipa::path(delete, path = "/api/v1/conversations/{name}",
     params(("name" = String, Path, description = "The conversation."), OwnerParams),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
@@ -152,18 +155,20 @@ pub async fn remove(
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct SendParams {
-    /// For an agent: that of this end user, in place of its own.
+    /// Lets an agent access this end user's conversation instead of the agent's own conversation.
     external_client: Option<String>,
-    /// `reference` gives the stored files that arrived inline as references, and not as `data:` URLs.
+    /// Set to `reference` to receive files that were sent inline as file references, instead of `data:` URLs.
     #[param(inline)]
     files: Option<FileForm>,
 }
 
-/// Adds a turn; the first creates the conversation. Its answer comes on the stream of the task with the same id.
+/// Adds a turn to a conversation.
+///
+/// The first turn creates the conversation. A turn's id is also a task id, so read the answer from that task's stream.
 #[utoipa::path(post, path = "/api/v1/conversations/{name}/turns", request_body = TurnRequest,
     params(("name" = String, Path, description = "The conversation."), SendParams),
     responses((status = 201, body = Envelope<TurnView>),
-        (status = 200, body = Envelope<TurnView>, description = "Its `key`, or `Idempotency-Key`, names this earlier turn."), Refusals))]
+        (status = 200, body = Envelope<TurnView>, description = "A turn with this `key` or `Idempotency-Key` already exists, and is returned."), Refusals))]
 pub async fn send(
     app: State,
     party: Party,
@@ -181,7 +186,7 @@ pub async fn send(
         return Err(Refusal::field(
             ErrorCode::InvalidPayload,
             "external_client",
-            "must be the same in query and body",
+            "must have the same value in the query string and the body",
         )
         .into());
     }
@@ -197,16 +202,16 @@ pub async fn send(
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct TurnsParams {
-    /// For an agent: the conversation of this end user, in place of its own.
+    /// Lets an agent access this end user's conversation instead of the agent's own conversation.
     external_client: Option<String>,
-    /// The turn whose history is read; the head if absent.
+    /// The turn whose history to read. Defaults to the head, which is the latest turn of the current branch.
     #[param(value_type = Option<TaskId>)]
     task_id: Option<TaskId>,
-    /// Maximum number of items; 50 when absent. A page of large turns ends earlier.
+    /// Maximum number of items. Defaults to 50. A page may have fewer items if the turns are large.
     limit: Option<usize>,
     /// The `cursor` of the previous page, which leads to older turns.
     cursor: Option<String>,
-    /// `reference` gives the stored files that arrived inline as references, and not as `data:` URLs.
+    /// Set to `reference` to receive files that were sent inline as file references, instead of `data:` URLs.
     #[param(inline)]
     files: Option<FileForm>,
 }
@@ -215,7 +220,7 @@ fn history_page(app: &App, params: &PageParams) -> Result<PageRequest, Refusal> 
     Ok(PageRequest { limit: params.limit.unwrap_or(HistoryParams::TURNS), ..params.request(app)? })
 }
 
-/// Reads the newest turns on the path to the head, oldest first.
+/// Returns the latest turns of the conversation's current branch, oldest first.
 #[utoipa::path(get, path = "/api/v1/conversations/{name}/turns",
     params(("name" = String, Path, description = "The conversation."), TurnsParams),
     responses((status = 200, body = Envelope<Vec<TurnView>>), Refusals))]
@@ -238,19 +243,22 @@ pub struct WindowParams {
     /// Only the turns after this one.
     #[param(value_type = Option<TaskId>)]
     after: Option<TaskId>,
-    /// Only so many turns before the task. Without `after`, the oldest gets the first turn's system messages as its `context`.
+    /// The maximum number of earlier turns to return. Unless `after` is set, the oldest returned turn includes the first
+    /// turn's system messages in its `context`.
     last: Option<u32>,
-    /// Maximum number of items; 50 when absent. A page of large turns ends earlier.
+    /// Maximum number of items. Defaults to 50. A page may have fewer items if the turns are large.
     limit: Option<usize>,
     /// The `cursor` of the previous page, which leads to older turns.
     cursor: Option<String>,
-    /// `reference` gives the stored files that arrived inline as references, and not as `data:` URLs.
+    /// Set to `reference` to receive files that were sent inline as file references, instead of `data:` URLs.
     #[param(inline)]
     files: Option<FileForm>,
 }
 
-/// Reads the turns up to a task, oldest first, as one of its parties. A task that is no turn is its own history. While
-/// the task is open, its own parts end at its last `step` or `answer`: a new attempt continues from there.
+/// Returns the turns up to a task, oldest first.
+///
+/// The caller must be a party to the task. For a task outside a conversation, the history contains only that task. An open
+/// task's parts end at its last `step` or `answer`, which is where a new attempt continues.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/history", params(("id" = TaskId, Path, description = "The task."), WindowParams),
     responses((status = 200, body = Envelope<Vec<TurnView>>), Refusals))]
 pub async fn history(
@@ -271,7 +279,9 @@ pub struct StoppedTurns {
     pub cancelled: Vec<TaskId>,
 }
 
-/// Cancels all open turns, and their open children. A turn with an instruction stays if it waits behind another.
+/// Cancels all open turns and their open children.
+///
+/// An instruction turn that is queued behind another turn is not cancelled.
 #[utoipa::path(post, path = "/api/v1/conversations/{name}/stop", request_body = Option<Stop>,
     params(("name" = String, Path, description = "The conversation."), OwnerParams),
     responses((status = 200, body = Envelope<StoppedTurns>), Refusals))]
@@ -294,7 +304,7 @@ pub async fn stop(
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct EventsParams {
-    /// For an agent: the conversation of this end user, in place of its own.
+    /// Lets an agent access this end user's conversation instead of the agent's own conversation.
     external_client: Option<String>,
     /// First sends the present state of each turn that has changed since this version.
     after_version: Option<u64>,
@@ -304,18 +314,20 @@ pub struct EventsParams {
     /// An end user's token, for clients that cannot set headers.
     #[serde(rename = "token")]
     _token: Option<String>,
-    /// `reference` gives the stored files that arrived inline as references, and not as `data:` URLs.
+    /// Set to `reference` to receive files that were sent inline as file references, instead of `data:` URLs.
     #[param(inline)]
     files: Option<FileForm>,
 }
 
-/// Follows a conversation as server-sent events, also before its first turn. An event's id is the conversation's version.
+/// Streams a conversation's changes as server-sent events.
+///
+/// You can subscribe before the first turn exists. An event's id is the conversation's version.
 #[utoipa::path(get, path = "/api/v1/conversations/{name}/events",
     params(("name" = String, Path, description = "The conversation."), EventsParams,
         ("last-event-id" = Option<String>, Header, description = "Resumes after this version.")),
-    responses((status = 200, content_type = "text/event-stream", body = String, description = "Events `conversation.turn` \
-        (a turn without its parts), `conversation.updated`, `conversation.reset` (load it again: the store was restored), and \
-        `conversation.deleted`, which ends the stream."), Refusals))]
+    responses((status = 200, content_type = "text/event-stream", body = String, description = "An event stream. `conversation.turn` contains a turn without its parts. `conversation.updated` \
+        reports a change. `conversation.reset` means that the store was restored, so reload the \
+        conversation. `conversation.deleted` ends the stream."), Refusals))]
 pub async fn events(
     app: State,
     party: Party,

@@ -14,11 +14,13 @@ use crate::rest::views::{Envelope, Refusals};
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct StateParams {
-    /// The name under which it was kept; empty by default.
+    /// The name under which the state was saved. Empty by default.
     name: Option<String>,
 }
 
-/// For a turn's worker: what the nearest completed turn before it has kept. Only the states of one owner's agents count.
+/// Returns the state saved by the most recent completed turn before this turn.
+///
+/// The caller must be the turn's worker. Only states saved by agents of the same owner are considered.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/state", params(("id" = TaskId, Path, description = "The turn."), StateParams),
     responses((status = 200, body = Envelope<StateView>), Refusals))]
 pub async fn read_state(
@@ -36,7 +38,9 @@ pub struct KeptState {
     pub task_id: TaskId,
 }
 
-/// Keeps a state for later turns. Send it before completing the turn: it counts only if this attempt does that.
+/// Saves a state for later turns.
+///
+/// Send it before completing the turn. The state takes effect only if this attempt completes the turn.
 #[utoipa::path(put, path = "/api/v1/tasks/{id}/state", request_body = KeepRequest,
     params(("id" = TaskId, Path, description = "The turn.")),
     responses((status = 200, body = Envelope<KeptState>), Refusals))]

@@ -49,7 +49,9 @@ pub async fn claim_for(
     Ok(jobs)
 }
 
-/// Claims tasks for the caller's agent, optionally waiting for the first. Each call about a task renews its lease.
+/// Claims tasks for the calling agent, and can wait until a task is available.
+///
+/// Each later request for a claimed task renews its lease.
 #[utoipa::path(post, path = "/api/v1/tasks/claim", request_body = WorkRequest,
     responses((status = 200, body = Envelope<Vec<Assignment<'static>>>), Refusals))]
 pub async fn claim(
@@ -89,7 +91,7 @@ pub async fn claim_one(
 /// A renewed claim.
 #[derive(Serialize, ToSchema)]
 pub struct Renewed {
-    /// When the lease expires unless renewed; `null` if a socket holds it.
+    /// When the lease expires unless it is renewed. `null` if the task was claimed over a socket.
     pub lease_expires_at: Option<Timestamp>,
 }
 
@@ -107,7 +109,7 @@ pub async fn renew(app: State, caller: Caller, Id(id): Id<TaskId>, Body(renewal)
     Answer::ok(&renew_for(&app, &caller, id, renewal).await?)
 }
 
-/// A task was given back.
+/// Confirms that a task was released.
 #[derive(Serialize, ToSchema)]
 pub struct Released {}
 
@@ -122,8 +124,10 @@ pub async fn release_for(
     Ok(Released {})
 }
 
-/// Returns a task to its queue without using up an attempt. With `questions`, `tasks` or `sleep_ms` it parks the task,
-/// which then holds no worker until the first of those has come.
+/// Returns a task to its queue without using up a try.
+///
+/// With `questions`, `tasks` or `sleep_ms`, the task is parked until the first of these waits ends. A parked task does not
+/// occupy a worker.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/release", request_body = Release,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<Released>), Refusals))]
@@ -146,9 +150,11 @@ pub async fn dead_letters(app: State, caller: Caller, Params(page): Params<PageP
     Answer::page(&page, |task| Json::of(&shown(&caller, task)))
 }
 
-/// Retries a failed or cancelled task, as its client. Creates a new task with `retry_of` and escrows its price again. The
-/// new task does not run the steps again that have finished. Without `from`, a task that already has a retry returns that
-/// one with `existed: true`, or continues it if it has failed too.
+/// Retries a failed or cancelled task.
+///
+/// The caller must be the client. This creates a new task with `retry_of`, and places the price in escrow again. Completed
+/// steps do not run again. If the task already has a retry and `from` is absent, that retry is returned with
+/// `existed: true`. If that retry also failed, it is retried in turn.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/retry", request_body = Option<RetryRequest>, params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 201, body = Envelope<NewTask<'static>>), Refusals))]
 pub async fn retry(
@@ -167,7 +173,9 @@ pub async fn retry(
     Answer::created(&NewTask::of(&app, &retry).await)
 }
 
-/// Accepts the result of a task with `review_ms`, as its client: the worker is paid now.
+/// Accepts the result of a task that has `review_ms`, and pays the worker immediately.
+///
+/// The caller must be the client.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/accept", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
 pub async fn accept(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
@@ -175,8 +183,10 @@ pub async fn accept(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
     Answer::ok(&shown(&caller, &app.core.tasks.endings.accept(task).await?))
 }
 
-/// Lists the queues in which the caller's owner has open tasks, and those with tasks that its agent could take.
-/// `limit` defaults to 200.
+/// Lists queues.
+///
+/// A queue is included if the caller's owner has open tasks in it, or if the calling agent could claim its tasks. `limit`
+/// defaults to 200.
 #[utoipa::path(get, path = "/api/v1/queues", params(PageParams), responses((status = 200, body = Envelope<Vec<QueueView>>), Refusals))]
 pub async fn list_queues(app: State, caller: Caller, Params(page): Params<PageParams>) -> Handled {
     const QUEUES_PER_PAGE: usize = 200;

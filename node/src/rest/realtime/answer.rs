@@ -124,7 +124,7 @@ pub enum Refusals {
     /// The app's secret key is missing, unknown or revoked.
     #[response(status = 401)]
     Unauthorized(RealtimeRefusal<'static>),
-    /// The key does not allow this, or not on this channel.
+    /// The key does not allow this action or this channel.
     #[response(status = 403)]
     Forbidden(RealtimeRefusal<'static>),
     /// Not found.

@@ -106,7 +106,7 @@ impl FromRequestParts<Arc<App>> for Backend {
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, RealtimeError> {
         let from = parts.extensions.get::<Origin>().ok_or(Problem::InternalError)?.address;
         let refused = || {
-            let told = app.auth.refuse_guess(from, "no secret key of an app");
+            let told = app.auth.refuse_guess(from, "the credential is not an app's secret key");
             RealtimeError::from(if told.is_ok() { Problem::Unauthorized } else { Problem::RateLimited })
         };
         let backend = Self::shown(app, &parts.headers).await?.ok_or_else(refused)?;
@@ -163,7 +163,9 @@ pub(super) fn read<T: DeserializeOwned>(app: &App, body: &[u8]) -> Result<T, Rea
     }
     let depth_max = app.config.limits.json_depth_max;
     if deeper_than(body, depth_max) {
-        return Err(invalid(format!("the body nests deeper than {depth_max} (limits.json_depth_max)")));
+        return Err(invalid(format!(
+            "the JSON in the body is nested more than {depth_max} levels deep (limits.json_depth_max)"
+        )));
     }
     let text = std::str::from_utf8(body).map_err(|_| invalid("the body is not UTF-8".into()))?;
     Ok(read_object(text)?)

@@ -24,7 +24,7 @@ const MESSAGES: usize = 100;
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct HistoryParams {
-    /// Only messages after this seq.
+    /// Returns only messages after this sequence number.
     since: Option<u64>,
     /// Only the last N messages. Defaults to 100 unless `since` is given.
     last: Option<u64>,
@@ -37,9 +37,10 @@ pub struct HistoryParams {
 pub struct Messages {
     /// The channel.
     channel: String,
-    /// In order, each as subscribers get it: `from`, `fromMetadata`, `data`, `id`, `seq`, `ts`.
+    /// The messages in order, with the fields that subscribers receive: `from`, `fromMetadata`, `data`, `id`, `seq` and
+    /// `ts`.
     messages: Vec<Json>,
-    /// The seq of the newest message.
+    /// The sequence number of the newest message.
     seq: u64,
     /// Pass as `since` for the next page, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]

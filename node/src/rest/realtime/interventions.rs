@@ -47,7 +47,7 @@ pub async fn create_intervention(app: State, backend: Backend, body: Bytes) -> H
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct OpenParams {
-    /// Those to a peer; all when absent.
+    /// Returns only the questions addressed to this peer.
     to: Option<String>,
     /// The `next` of the previous page.
     #[param(value_type = Option<InterventionId>)]
@@ -94,7 +94,7 @@ pub struct WaitParams {
     wait_ms: Option<u64>,
 }
 
-/// Shows a question to a person, and its answer.
+/// Returns a question to a person, and its answer.
 #[utoipa::path(get, path = "/v1/interventions/{id}",
     params(WaitParams, ("id" = InterventionId, Path, description = "The question.")),
     security(("realtime" = [])), responses((status = 200, body = Intervention), Refusals))]

@@ -38,7 +38,7 @@ use crate::http::upgrade::{check_opening, header, open_for};
 
 pub const PATH: &str = "/v1";
 /// One message for all invalid keys and tokens, so that keys cannot be enumerated.
-const INVALID: &str = "the key or token is none, or has ended";
+const INVALID: &str = "the key or token is invalid, revoked or expired";
 
 /// Why a peer is rejected.
 enum Rejection {
@@ -53,9 +53,10 @@ impl From<Denied> for Rejection {
         match denied {
             Denied::Invalid => Self::Closed(CloseCode::InvalidToken, INVALID),
             Denied::Expired => Self::Closed(CloseCode::TokenExpired, "the token has expired"),
-            Denied::Outside => {
-                Self::Closed(CloseCode::OutOfReach, "the token names no channel that its key reaches")
-            }
+            Denied::Outside => Self::Closed(
+                CloseCode::OutOfReach,
+                "none of the token's channels is allowed by the key that signed it",
+            ),
         }
     }
 }
@@ -155,7 +156,7 @@ fn reserve(
     let place = app.realtime.meters.place(of, app.config.limits.connections_max);
     let place = place.ok_or(Rejection::Closed(
         CloseCode::TooManyConnections,
-        "the app has as many connections as it may",
+        "the app has reached its connection limit",
     ))?;
     let rate = of.limits.rate(RATE, app.config.limits.messages_per_socket);
     Ok(Admission { grant, as_of, owner: of.owner, address, rate, place, metadata, principal })

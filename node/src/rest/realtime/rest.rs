@@ -43,12 +43,12 @@ pub struct PublishRequest {
 pub struct Published {
     /// The channel.
     channel: String,
-    /// Subscribed connections, by name or by pattern; 0 for a duplicate.
+    /// The number of connections subscribed by name or by pattern. 0 for a duplicate message.
     delivered: usize,
     /// The message id, on a channel with history.
     #[serde(skip_serializing_if = "Option::is_none")]
     id: Option<MessageId>,
-    /// Its number in the channel.
+    /// The message's sequence number in the channel.
     #[serde(skip_serializing_if = "Option::is_none")]
     seq: Option<u64>,
     /// When it was published, in milliseconds since 1970.
@@ -80,7 +80,7 @@ pub async fn publish(app: State, PathName(channel): PathName, asker: RealtimeCal
         }
     };
     check_metadata(metadata.as_ref(), PEER_METADATA_BYTES_MAX)
-        .map_err(|_| Problem::Invalid("peerMetadata must be an object of 4 KiB at most"))?;
+        .map_err(|_| Problem::Invalid("peerMetadata must be an object of at most 4 KiB"))?;
     let message = PeerMessage { by: 0, from: &grant.peer, metadata: metadata.as_ref(), data: &data };
     let publish = Publish { grant: &grant, name: &channel, message, key: request.idempotency_key.as_deref() };
     let meter = app.realtime.meters.configure(of);
@@ -101,19 +101,19 @@ pub struct PeersParams {
     after: Option<String>,
 }
 
-/// Who is in a channel.
+/// The peers in a channel.
 #[derive(Serialize, ToSchema)]
 pub struct Peers {
     /// The channel.
     channel: String,
-    /// Each peer once, with `peerId` and, if it has any, `metadata`; 1,000 at once.
+    /// Up to 1,000 distinct peers, each with its `peerId` and any `metadata`.
     peers: Vec<Json>,
     /// Pass as `after` for the next page, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<String>,
 }
 
-/// Shows who is in a channel.
+/// Lists the peers in a channel.
 #[utoipa::path(get, path = "/v1/channels/{channel}/peers",
     params(PeersParams, ("channel" = String, Path, description = "The channel's name; slashes need no escaping.")),
     security(("realtime" = [])), responses((status = 200, body = Peers), Refusals))]
@@ -144,7 +144,7 @@ pub async fn peers(
 pub struct PeerRemoved {
     /// The peer.
     peer_id: String,
-    /// Its connections that were closed.
+    /// The number of connections that were closed.
     closed: usize,
 }
 
@@ -157,7 +157,7 @@ pub async fn remove_peer(app: State, PathName(peer_id): PathName, backend: Backe
     RealtimeResponse::new(&PeerRemoved { peer_id, closed })
 }
 
-/// What an app uses.
+/// An app's usage.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Usage {
@@ -187,7 +187,7 @@ pub struct Plan {
     pub overages_enabled: bool,
 }
 
-/// Shows the app's usage this month and its limits.
+/// Returns the app's usage this month and its limits.
 #[utoipa::path(get, path = "/v1/usage", security(("realtime" = [])), responses((status = 200, body = Usage), Refusals))]
 pub async fn usage(app: State, backend: Backend) -> Handled {
     let (used, concurrent_now) = app.realtime.meters.usage(backend.app()).await?;

@@ -30,21 +30,21 @@ const LIFETIME_S: i64 = 3_600;
 #[derive(Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct TokenRequest {
-    /// The peer's id, of 1 to 128 bytes of printable characters, or with `targets` any end user's name. Optional for an
-    /// agent.
+    /// The peer's id: 1 to 128 bytes of printable characters. If `targets` is set, it can be any end user's name. Optional
+    /// for an agent.
     peer_id: Option<String>,
-    /// Channels, as names or patterns; those of the key when absent.
+    /// The allowed channel names or patterns. Defaults to the key's channels.
     channels: Option<Vec<String>>,
-    /// `publish`, `subscribe`, `presence`, `send`; those of the key when absent.
+    /// Any of `publish`, `subscribe`, `presence` and `send`. Defaults to the key's permissions.
     permissions: Option<Vec<String>>,
-    /// How long it lives, in seconds: from 1 to 86400, 3600 when absent.
+    /// The token's lifetime in seconds, from 1 to 86400. Defaults to 3600.
     expires_in_sec: Option<i64>,
     /// Private metadata, sent to the peer in its `welcome`.
     metadata: Option<Json>,
     /// Metadata visible to other peers.
     peer_metadata: Option<Json>,
-    /// Makes it an end user's token, for these capabilities and agent ids. `channels` then defaults to none, and `metadata`
-    /// reaches workers as a task's `claims`.
+    /// The capabilities and agent ids that an end user can use. Setting this creates an end-user token. `channels` then
+    /// defaults to none, and workers receive `metadata` as the task's `claims`.
     targets: Option<Vec<String>>,
     /// With `targets`: the tags of the end user's tasks. The user can read them in the token.
     tags: Option<Tags>,
@@ -61,8 +61,10 @@ pub struct TokenAnswer {
     expires_at: i64,
 }
 
-/// Signs a token for a peer. An agent bound to an app can use its own key to get a token for itself, or, if it is
-/// the app's agent for end users, one with `targets` for such a user.
+/// Creates a signed token for a peer.
+///
+/// An agent that is bound to an app can use its agent key to create a token for itself. The agent in `end_users.agent_id`
+/// can also create end-user tokens with `targets`.
 #[utoipa::path(post, path = "/v1/tokens", request_body = TokenRequest, security(("realtime" = [])),
     responses((status = 200, body = TokenAnswer), Refusals))]
 pub async fn create_token(app: State, asker: RealtimeCaller, body: Bytes) -> Handled {
@@ -80,7 +82,7 @@ pub async fn create_token(app: State, asker: RealtimeCaller, body: Bytes) -> Han
                 // Reject an unusable token now rather than when its peer connects.
                 let checked = claims.clone().grant(backend.known.key.clone(), app.core.environment.now());
                 checked.map_err(|_| {
-                    wrong("channels must have at most 100 items, one of them within the key's patterns")
+                    wrong("channels must have at most 100 items, and at least one must match the key's channel patterns")
                 })?;
             }
             signed(&claims, backend.known.key.name(), &backend.secret)
@@ -111,11 +113,13 @@ fn for_end_user(
     let is_theirs =
         bound.end_users.as_ref().is_some_and(|settings| caller.principal.agent == Some(settings.agent_id));
     let Some(KeyKind::Secret(secret)) = bound.signing_key.as_ref().filter(|_| is_theirs) else {
-        let message = "only the agent that the app names as end_users.agent_id gets tokens with targets";
+        let message = "only the agent in the app's end_users.agent_id can create tokens with `targets`";
         return Err(RealtimeError(Problem::ActionNotPermitted, Some(message.into())));
     };
     if request.channels.as_ref().is_some_and(|channels| !channels.is_empty()) {
-        return Err(wrong("channels need a token that is signed with a secret key of the app"));
+        return Err(wrong(
+            "to create a token with `channels`, authenticate with one of the app's secret keys",
+        ));
     }
     signed(&claims_of(app, request, lifetime_s)?, agent_kid(bound.id, caller.maker), secret)
 }
@@ -125,7 +129,9 @@ async fn for_agent(app: &State, caller: &Caller, request: TokenRequest, lifetime
         || request.channels.is_some()
         || request.permissions.is_some()
     {
-        return Err(wrong("an agent's token is for all that the agent may: peerId and expiresInSec alone"));
+        return Err(wrong(
+            "only peerId and expiresInSec can be set, because an agent's token always has all of the agent's permissions",
+        ));
     }
     let own = caller.agent.as_ref().map(|agent| peer_of(agent.id));
     if request.peer_id.is_some_and(|peer| own.as_deref() != Some(peer.as_str())) {
@@ -139,7 +145,7 @@ async fn for_agent(app: &State, caller: &Caller, request: TokenRequest, lifetime
 fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Claims, RealtimeError> {
     let peer = request
         .peer_id
-        .ok_or_else(|| wrong("peerId is missing: it names who is to connect with the token"))?;
+        .ok_or_else(|| wrong("peerId is missing. Set it to the id of the peer that will use the token"))?;
     if request.targets.is_some() {
         check_name(&peer, &app.config.limits)
             .map_err(|refusal| RealtimeError(Problem::InvalidPeerId, refusal.named("peerId").message))?;
@@ -153,8 +159,8 @@ fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Clai
         return Err(wrong("permissions must have at most 16 items"));
     }
     for (metadata, bytes_max, message) in [
-        (&request.metadata, METADATA_BYTES_MAX, "metadata must be an object of 8 KiB at most"),
-        (&request.peer_metadata, PEER_METADATA_BYTES_MAX, "peerMetadata must be an object of 4 KiB at most"),
+        (&request.metadata, METADATA_BYTES_MAX, "metadata must be an object of at most 8 KiB"),
+        (&request.peer_metadata, PEER_METADATA_BYTES_MAX, "peerMetadata must be an object of at most 4 KiB"),
     ] {
         check_metadata(metadata.as_ref(), bytes_max).map_err(|_| wrong(message))?;
     }

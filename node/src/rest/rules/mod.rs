@@ -21,21 +21,20 @@ pub async fn owner_for(app: &App, caller: &Caller) -> Result<UserId, Refused> {
     if caller.agent.is_some() {
         return Err(Refusal::saying(
             ErrorCode::Forbidden,
-            "rules belong to an owner, and this agent has none",
+            "this agent cannot use rules, because it has no owner. Assign the agent to a user",
         )
         .into());
     }
     match &app.core.accounts.users(PageRequest { limit: 2, after: None }).await?.items[..] {
         [only] if caller.is_operator() => Ok(only.id),
         _ => {
-            let message =
-                "name the rules' owner: with X-User-ID, with --owner, or on the console's page Rules";
+            let message = "specify which user owns the rules. Use the X-User-ID header, the --owner option, or the console's Rules page";
             Err(Refusal::saying(ErrorCode::Forbidden, message).into())
         }
     }
 }
 
-/// Lists the rules of the caller's owner by name, with their use.
+/// Lists the rules of the caller's owner with their current usage, sorted by name.
 #[utoipa::path(get, path = "/api/v1/rules", responses((status = 200, body = Envelope<Vec<RuleView>>), Refusals))]
 pub async fn list_rules(app: State, caller: Caller) -> Handled {
     Answer::ok(&app.core.rules.list(owner_for(&app, &caller).await?).await?)
@@ -45,11 +44,11 @@ pub async fn list_rules(app: State, caller: Caller) -> Handled {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct UseParams {
-    /// One value of the rule's `per` tag; all together when absent.
+    /// Returns the usage for this value of the rule's `per` tag. Defaults to the total for all values.
     value: Option<String>,
 }
 
-/// Shows a rule with its use.
+/// Returns a rule with its current usage.
 #[utoipa::path(get, path = "/api/v1/rules/{name}", params(("name" = String, Path, description = "The rule."), UseParams),
     responses((status = 200, body = Envelope<RuleView>), Refusals))]
 pub async fn show_rule(
@@ -61,14 +60,18 @@ pub async fn show_rule(
     Answer::ok(&app.core.rules.get(owner_for(&app, &caller).await?, &name, params.value.as_deref()).await?)
 }
 
-/// Creates or replaces a rule of the caller's owner. It applies at once to tasks that wait, and interrupts none.
+/// Creates or replaces a rule for the caller's owner.
+///
+/// The rule applies immediately to waiting tasks. Running tasks are not interrupted.
 #[utoipa::path(put, path = "/api/v1/rules/{name}", request_body = Rule, params(("name" = String, Path, description = "The rule.")),
     responses((status = 200, body = Envelope<RuleView>), Refusals))]
 pub async fn set_rule(app: State, caller: Caller, Id(name): Id<String>, Body(rule): Body<Rule>) -> Handled {
     Answer::ok(&app.core.rules.set(owner_for(&app, &caller).await?, name, rule).await?)
 }
 
-/// Deletes a rule. The tasks that only it has held go on.
+/// Deletes a rule.
+///
+/// Tasks that were queued only because of this rule can then start.
 #[utoipa::path(delete, path = "/api/v1/rules/{name}", params(("name" = String, Path, description = "The rule.")),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
 pub async fn remove_rule(app: State, caller: Caller, Id(name): Id<String>) -> Handled {

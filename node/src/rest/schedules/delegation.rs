@@ -16,7 +16,9 @@ use crate::http::answer::{Answer, Handled};
 use crate::rest::extract::{Body, Id, PageParams, Pair, Params, State};
 use crate::rest::views::{Envelope, Refusals, Removed};
 
-/// For a task's worker: lists the schedules of the task's end user, or else of its client. Both agents must have one owner.
+/// Lists the schedules of a task's end user, or of its client if it has no end user.
+///
+/// The caller must be the task's worker, and have the same owner as the client.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/schedules", params(("id" = TaskId, Path, description = "The task."), PageParams),
     responses((status = 200, body = Envelope<Vec<ScheduleView>>), Refusals))]
 pub async fn list_task_schedules(
@@ -29,7 +31,9 @@ pub async fn list_task_schedules(
     Answer::page(&app.core.schedules.list(delegation.owner, page.request(&app)?).await?, Schedule::view)
 }
 
-/// For a task's worker: creates or replaces a schedule of the task's end user. Its runs inherit the tags of the task's root.
+/// Creates or replaces a schedule for a task's end user.
+///
+/// The caller must be the task's worker. Scheduled runs inherit the root task's tags.
 #[utoipa::path(put, path = "/api/v1/tasks/{id}/schedules/{name}", request_body = ScheduleRequest,
     params(("id" = TaskId, Path, description = "The task."), ("name" = String, Path, description = "The schedule.")),
     responses((status = 200, body = Envelope<ScheduleView>), Refusals))]
@@ -44,7 +48,9 @@ pub async fn set_task_schedule(
     Answer::ok(&Box::pin(app.core.schedules.declare(delegation.declarer(), name, request)).await?)
 }
 
-/// For a task's worker: deletes a schedule of the task's end user.
+/// Deletes a schedule of a task's end user.
+///
+/// The caller must be the task's worker.
 #[utoipa::path(delete, path = "/api/v1/tasks/{id}/schedules/{name}",
     params(("id" = TaskId, Path, description = "The task."), ("name" = String, Path, description = "The schedule.")),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
@@ -62,15 +68,17 @@ pub async fn remove_task_schedule(
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct PostParams {
-    /// Another conversation of the task's end user; that of the task's root when absent.
+    /// Another conversation of the task's end user. Defaults to the root task's conversation.
     conversation: Option<String>,
 }
 
-/// For a task's worker: adds a turn with an `instruction` to the task's conversation. Both agents must have one owner.
+/// Adds a turn with an `instruction` to a task's conversation.
+///
+/// The caller must be the task's worker, and have the same owner as the client.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/turns", request_body = TurnRequest,
     params(("id" = TaskId, Path, description = "The task."), PostParams),
     responses((status = 201, body = Envelope<TurnView>),
-        (status = 200, body = Envelope<TurnView>, description = "Its `key` names this earlier turn."), Refusals))]
+        (status = 200, body = Envelope<TurnView>, description = "A turn with this `key` already exists, and is returned."), Refusals))]
 pub async fn post_turn(
     app: State,
     caller: Caller,
@@ -95,7 +103,9 @@ pub struct NewTitle {
     title: LossyString,
 }
 
-/// For a task's worker: sets the title of the conversation of the task or its root. Both agents must have one owner.
+/// Sets the title of the conversation that a task or its root task belongs to.
+///
+/// The caller must be the task's worker, and have the same owner as the client.
 #[utoipa::path(patch, path = "/api/v1/tasks/{id}/conversation", request_body = NewTitle,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<ConversationView>), Refusals))]
@@ -108,5 +118,9 @@ pub async fn set_title(app: State, caller: Caller, Id(id): Id<TaskId>, Body(new)
 }
 
 fn no_conversation() -> Refusal {
-    Refusal::field(ErrorCode::InvalidPayload, "conversation", "is missing, since the task is in none")
+    Refusal::field(
+        ErrorCode::InvalidPayload,
+        "conversation",
+        "is required, because the task is not part of a conversation",
+    )
 }

@@ -22,7 +22,7 @@ use crate::http::answer::{Answer, Handled};
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct OwnerParams {
-    /// That of this end user, in place of the agent's own.
+    /// Selects this end user's schedule instead of the agent's own schedule.
     external_client: Option<String>,
 }
 
@@ -42,7 +42,7 @@ fn id_of(app: &App, caller: &Caller, name: &str, of: OwnerParams) -> Result<Sche
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ListParams {
-    /// Those of this end user, in place of the agent's own.
+    /// Lists this end user's schedules instead of the agent's own schedules.
     external_client: Option<String>,
     /// Maximum number of items.
     limit: Option<usize>,
@@ -59,7 +59,7 @@ pub async fn list_schedules(app: State, caller: Caller, Params(params): Params<L
     Answer::page(&app.core.schedules.list(owner, page).await?, Schedule::view)
 }
 
-/// Shows a schedule with its next times and its last runs.
+/// Returns a schedule with its next times and its last runs.
 #[utoipa::path(get, path = "/api/v1/schedules/{name}", params(("name" = String, Path, description = "The schedule."), OwnerParams),
     responses((status = 200, body = Envelope<ScheduleView>), Refusals))]
 pub async fn show_schedule(
@@ -71,7 +71,9 @@ pub async fn show_schedule(
     Answer::ok(&app.core.schedules.get(id_of(&app, &caller, &name, of)?).await?.view())
 }
 
-/// Creates or replaces a schedule. The same timing keeps its next time, so a program may send this at each start.
+/// Creates or replaces a schedule.
+///
+/// If the timing is unchanged, the next run time stays the same, so a program can send this request every time it starts.
 #[utoipa::path(put, path = "/api/v1/schedules/{name}", request_body = ScheduleRequest,
     params(("name" = String, Path, description = "The schedule."), OwnerParams),
     responses((status = 200, body = Envelope<ScheduleView>), Refusals))]
@@ -101,7 +103,9 @@ pub async fn pause_schedule(
     Answer::ok(&app.core.schedules.set_paused(id_of(&app, &caller, &name, of)?, patch.paused).await?.view())
 }
 
-/// Deletes a schedule. The tasks that it has started go on.
+/// Deletes a schedule.
+///
+/// Tasks that it already started keep running.
 #[utoipa::path(delete, path = "/api/v1/schedules/{name}", params(("name" = String, Path, description = "The schedule."), OwnerParams),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
 pub async fn remove_schedule(
@@ -114,7 +118,9 @@ pub async fn remove_schedule(
     Answer::ok(&Removed { removed: true })
 }
 
-/// Runs a schedule now, also a paused one. Its `if_busy` applies, and its times stay as they are.
+/// Runs a schedule now, even if it is paused.
+///
+/// The `if_busy` policy applies, and future run times do not change.
 #[utoipa::path(post, path = "/api/v1/schedules/{name}/run", params(("name" = String, Path, description = "The schedule."), OwnerParams),
     responses((status = 200, body = Envelope<Run>), Refusals))]
 pub async fn run_schedule(

@@ -24,8 +24,10 @@ pub async fn act_for(app: &App, caller: &Caller, request: BulkRequest) -> Result
     Ok(BulkResult { cursor: next.map(write_cursor), ..result })
 }
 
-/// Retries, cancels or answers the next 100 tasks that match, newest first. An agent acts on the tasks that it has
-/// submitted, a user on those of all their agents, and the operator on everybody's. Doing it again repeats nothing.
+/// Retries, cancels or answers the next 100 matching tasks, newest first.
+///
+/// An agent can act on the tasks that it submitted. A user can act on the tasks of all their agents, and the operator can
+/// act on any task. The request is safe to repeat.
 #[utoipa::path(post, path = "/api/v1/tasks/bulk", request_body = BulkRequest,
     responses((status = 200, body = Envelope<BulkResult>), Refusals))]
 pub async fn act_on_tasks(app: State, caller: Caller, Body(request): Body<BulkRequest>) -> Handled {

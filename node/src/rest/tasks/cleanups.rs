@@ -18,8 +18,9 @@ pub struct DeferredCleanup {
     id: String,
 }
 
-/// Stores a task that the server submits when this one ends. The caller must hold the task. Repeating the request stores
-/// no second cleanup.
+/// Registers a cleanup task, which the server submits when this task ends.
+///
+/// The caller must have claimed this task. The request is idempotent.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/cleanups", request_body = DeferRequest,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<DeferredCleanup>), Refusals))]
@@ -37,7 +38,9 @@ pub async fn defer_cleanup(
 #[derive(Serialize, ToSchema)]
 pub struct WithdrawnCleanup {}
 
-/// Withdraws a cleanup, so that it is not submitted. The caller must hold the task.
+/// Withdraws a cleanup, so that it is not submitted.
+///
+/// The caller must have claimed the task.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/cleanups/withdraw", request_body = WithdrawCleanupRequest,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<WithdrawnCleanup>), Refusals))]
@@ -58,7 +61,7 @@ pub struct CleanupList {
     cleanups: Vec<CleanupView>,
 }
 
-/// Lists the cleanups that a task has deferred, and what has become of each.
+/// Lists a task's cleanups with their status.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/cleanups", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<CleanupList>), Refusals))]
 pub async fn list_cleanups(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {

@@ -24,8 +24,10 @@ use crate::http::unread::IgnoredFields;
 use crate::rest::extract::{Body, Id, PageParams, Params, State, key_text};
 use crate::rest::views::{Envelope, Refusals};
 
-/// Sends an event to a task, as its client. The task keeps it, and wakes if it waits for that name. A failed task keeps it
-/// for its retry, and one that has a retry passes it on. Any other ended task answers 410.
+/// Sends an event to a task.
+///
+/// The caller must be the client. The event is stored, and wakes the task if the task is waiting for that name. An event
+/// for a failed task is saved for a later retry, or forwarded to an existing retry. Any other finished task returns 410.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/events", request_body = EventRequest,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<EventReceipt>), Refusals))]
@@ -46,16 +48,17 @@ pub async fn send_event(
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct TaskEventParams {
-    /// Only those of this name.
+    /// Filters by event name.
     name: Option<String>,
-    /// Only those with a higher number.
+    /// Returns only events with a higher number.
     after: Option<u32>,
-    /// Only those that no step record has taken.
+    /// Returns only events that the handler has not yet received.
     untaken: Option<bool>,
 }
 
-/// Lists a task's first events, up to 100 or about 1 MiB. Ask again with the last one's number as `after`, until the list
-/// is empty.
+/// Lists a task's events, oldest first.
+///
+/// A page has up to 100 events or about 1 MiB. Pass the last event's number as `after` until the list is empty.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/events", params(("id" = TaskId, Path, description = "The task."), TaskEventParams),
     responses((status = 200, body = Envelope<Vec<TaskEvent>>), Refusals))]
 pub async fn list_events(
@@ -73,9 +76,11 @@ pub async fn list_events(
     Answer::ok(&Box::pin(app.core.tasks.events.list(&task, filter, Inspector::of(&caller.principal))).await?)
 }
 
-/// Sends an event to up to 1,000 tasks with some tags: those that are open, or have failed and have no retry yet. An agent
-/// reaches the tasks that it has submitted and their descendants, a user those of all their agents, and the operator
-/// everybody's. With a key it is safe to repeat.
+/// Sends an event to up to 1,000 tasks that have the specified tags.
+///
+/// This includes open tasks, and failed tasks that were not yet retried. An agent can reach the tasks that it submitted
+/// and their descendants. A user can reach the tasks of all their agents, and the operator can reach any task. With a key,
+/// the request is safe to repeat.
 #[utoipa::path(post, path = "/api/v1/events", request_body = NotifyRequest,
     responses((status = 200, body = Envelope<NotifyResult>), Refusals))]
 pub async fn notify(
@@ -97,12 +102,14 @@ pub async fn notify(
 /// A callback URL.
 #[derive(Serialize, ToSchema)]
 pub struct CallbackUrl {
-    /// Whoever has it can send the task events of that name.
+    /// Anyone with this URL can send the named event to the task.
     #[schema(value_type = String)]
     pub url: Revealed,
 }
 
-/// Gives a task's worker the callback URL for a name. It is the same each time, and moves to the task's retry.
+/// Returns the callback URL for an event name.
+///
+/// The caller must be the task's worker. The URL is always the same, and also works for a retry of the task.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/callbacks", request_body = CallbackUrlRequest,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<CallbackUrl>), Refusals))]
@@ -119,17 +126,20 @@ pub async fn callback_url(
     Answer::ok(&CallbackUrl { url: url.into() })
 }
 
-/// What the sender of a callback is told.
+/// The response to a callback.
 #[derive(Serialize, ToSchema)]
 pub struct CallbackReceipt {
-    /// True if its delivery id, such as `webhook-id`, or its `Idempotency-Key` was known, so that it was dropped.
+    /// True if the callback was dropped as a duplicate. Duplicates are detected by `Idempotency-Key`, or by a delivery id
+    /// such as `webhook-id`.
     pub existed: bool,
 }
 
-/// Makes a request an event of the URL's task. The body may be of any type, and is kept byte for byte with the headers
-/// and the query string. A task that has completed or was cancelled answers 410.
+/// Delivers an HTTP request to a task as an event.
+///
+/// The body can have any type, and is stored unchanged with the headers and query string. A completed or cancelled task
+/// returns 410.
 #[utoipa::path(post, path = "/api/v1/callbacks/{secret}", request_body = Json, security(()),
-    params(("secret" = String, Path, description = "The end of the callback URL.")),
+    params(("secret" = String, Path, description = "The last path segment of the callback URL.")),
     responses((status = 200, body = Envelope<CallbackReceipt>), Refusals))]
 pub async fn call_back(
     app: State,

@@ -50,8 +50,10 @@ async fn client_of(app: &App, caller: &Caller, request: &HireRequest) -> Result<
     let mut own = app.core.agents.owned_by(user, page).await?.items;
     match (own.pop(), own.pop()) {
         (Some(agent), None) => may_spend(agent),
-        (None, _) => Err(refuse("register an agent first: a hiring is made in its name")),
-        (Some(_), Some(_)) => Err(refuse("name the agent in whose name this is, or send X-Agent-ID")),
+        (None, _) => Err(refuse("you have no agent to act as the hiring's client. Register an agent first")),
+        (Some(_), Some(_)) => Err(refuse(
+            "you have several agents, so specify which one is hiring. Use this field or the X-Agent-ID header",
+        )),
     }
 }
 
@@ -60,7 +62,9 @@ pub(crate) fn may_spend(agent: Agent) -> Result<Agent, Refused> {
     if agent.status.may_connect() { Ok(agent) } else { Err(ErrorCode::AgentUnavailable.into()) }
 }
 
-/// Hires an agent, named by DID or id. One that is offline fails the hiring at once, unless `queue` says to wait.
+/// Hires an agent by DID or id.
+///
+/// If the agent is offline, the hiring fails immediately unless `queue` is true.
 #[utoipa::path(post, path = "/api/v1/agents/{did}/hire", request_body = HireRequest,
     params(("did" = String, Path, description = "The agent's DID or id.")),
     responses((status = 201, body = Envelope<Hired<'static>>), Refusals))]
@@ -82,7 +86,7 @@ pub async fn hire(
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ListParams {
-    /// Only those in this state.
+    /// Filters by status.
     status: Option<HiringStatus>,
     /// Maximum number of items.
     limit: Option<usize>,
@@ -118,7 +122,9 @@ async fn visible_hiring(app: &App, caller: &Caller, id: HiringId) -> Result<(Hir
     Ok((hiring, roles))
 }
 
-/// Shows a hiring and its task to its parties.
+/// Returns a hiring and its task.
+///
+/// Access is limited to its parties.
 #[utoipa::path(get, path = "/api/v1/hirings/{id}", params(("id" = HiringId, Path, description = "The hiring.")),
     responses((status = 200, body = Envelope<Hired<'static>>), Refusals))]
 pub async fn show(app: State, caller: Caller, Id(id): Id<HiringId>) -> Handled {
@@ -145,7 +151,9 @@ async fn end(app: &App, caller: &Caller, id: HiringId, role: Role, ending: Endin
     Answer::ok(&Hired { hiring: hiring.view(), task: shown(caller, &task) })
 }
 
-/// Hands in the result of a hiring, as the agent that was hired.
+/// Submits the result of a hiring.
+///
+/// The caller must be the hired agent.
 #[utoipa::path(post, path = "/api/v1/hirings/{id}/result", request_body = HiringResult,
     params(("id" = HiringId, Path, description = "The hiring.")),
     responses((status = 200, body = Envelope<Hired<'static>>), Refusals))]
@@ -159,7 +167,9 @@ pub async fn result(
     end(&app, &caller, id, Role::Provider, ending).await
 }
 
-/// Reports that a hiring failed, as the hired agent.
+/// Reports that a hiring failed.
+///
+/// The caller must be the hired agent.
 #[utoipa::path(post, path = "/api/v1/hirings/{id}/failure", request_body = HiringFailure,
     params(("id" = HiringId, Path, description = "The hiring.")),
     responses((status = 200, body = Envelope<Hired<'static>>), Refusals))]
@@ -172,7 +182,9 @@ pub async fn failure(
     end(&app, &caller, id, Role::Provider, body.ending()).await
 }
 
-/// Withdraws a hiring, as the hirer.
+/// Cancels a hiring.
+///
+/// The caller must be the hirer.
 #[utoipa::path(post, path = "/api/v1/hirings/{id}/cancel", request_body = Withdrawal,
     params(("id" = HiringId, Path, description = "The hiring.")),
     responses((status = 200, body = Envelope<Hired<'static>>), Refusals))]
@@ -193,7 +205,9 @@ pub struct Retry {
     queue: bool,
 }
 
-/// Tries a failed or withdrawn hiring again, as the hirer, with a new task.
+/// Retries a failed or cancelled hiring with a new task.
+///
+/// The caller must be the hirer.
 #[utoipa::path(post, path = "/api/v1/hirings/{id}/retry", request_body = Retry,
     params(("id" = HiringId, Path, description = "The hiring.")),
     responses((status = 200, body = Envelope<Hired<'static>>), Refusals))]
@@ -207,7 +221,7 @@ pub async fn retry(app: State, caller: Caller, Id(id): Id<HiringId>, Body(body):
     Answer::ok(&Hired { hiring: hiring.view(), task: shown(&caller, &task) })
 }
 
-/// The messages about a hiring, oldest first.
+/// Lists the messages about a hiring, oldest first.
 #[utoipa::path(get, path = "/api/v1/hirings/{id}/messages", params(("id" = HiringId, Path, description = "The hiring.")),
     responses((status = 200, body = Envelope<Vec<Note>>), Refusals))]
 pub async fn list_messages(app: State, caller: Caller, Id(id): Id<HiringId>) -> Handled {
@@ -215,7 +229,9 @@ pub async fn list_messages(app: State, caller: Caller, Id(id): Id<HiringId>) -> 
     Answer::ok(&shown_notes(&caller, app.core.tasks.hirings.notes(hiring.id).await?))
 }
 
-/// Writes a message about a hiring to its other parties; they get it as `new_message`.
+/// Sends a message about a hiring.
+///
+/// The other parties receive it as `new_message`.
 #[utoipa::path(post, path = "/api/v1/hirings/{id}/messages", request_body = NewMessage,
     params(("id" = HiringId, Path, description = "The hiring.")),
     responses((status = 201, body = Envelope<Note>), Refusals))]

@@ -102,7 +102,7 @@ pub async fn provider_of(app: &App, caller: &Caller, id: TaskId) -> Result<Agent
 pub struct NewTask<'a> {
     #[serde(flatten)]
     task: TaskView<'a>,
-    /// The state of its queue, if it names no provider.
+    /// The state of the task's queue. Present if the task specifies no provider.
     #[serde(skip_serializing_if = "Option::is_none")]
     queue: Option<Outlook>,
 }
@@ -123,7 +123,9 @@ pub(super) fn names_parent(body: &[u8]) -> bool {
     serde_json::from_slice(body).is_ok_and(|Child { parent_task_id }| parent_task_id.is_some())
 }
 
-/// Creates a task for the caller's agent: for a provider, or for whoever has its capability.
+/// Creates a task.
+///
+/// The task goes to the specified provider, or is queued for any worker with the capability.
 #[utoipa::path(post, path = "/api/v1/tasks", request_body = TaskRequest,
     responses((status = 201, body = Envelope<NewTask<'static>>), Refusals))]
 pub async fn create(
@@ -146,9 +148,9 @@ pub async fn create(
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ListParams {
-    /// Only those in this state.
+    /// Filters by status.
     status: Option<TaskStatus>,
-    /// `client` or `provider`: only those in which the caller's agent is that.
+    /// Returns only tasks in which the calling agent has this role: `client` or `provider`.
     #[param(inline)]
     role: Option<ListRole>,
     /// Only tasks with this provider.
@@ -167,28 +169,28 @@ pub struct ListParams {
     /// Only the tasks of this hiring.
     #[param(value_type = Option<HiringId>)]
     hiring_id: Option<HiringId>,
-    /// The children of this task, for its parties.
+    /// Returns the children of this task. The caller must be a party to it.
     #[param(value_type = Option<TaskId>)]
     parent_task_id: Option<TaskId>,
     /// Lists the tasks that the caller has submitted, together with their descendants.
     descendants: Option<bool>,
-    /// Only tasks with all of these tags: `name=value` with commas between several, or a JSON object.
+    /// Only tasks with all of these tags. Use comma-separated `name=value` pairs, or a JSON object.
     tags: Option<String>,
     /// Only tasks whose error has this `type`, or whose last try has failed with it.
     error_type: Option<String>,
     /// Only tasks that have failed in the step of this name.
     failed_step: Option<String>,
-    /// Only tasks from this time on. It may also be a day, or an age such as `2h`.
+    /// Only tasks created at or after this time. Also accepts a date, or an age such as `2h`.
     created_after: Option<String>,
-    /// Only tasks from before this time.
+    /// Only tasks created before this time.
     created_before: Option<String>,
-    /// Maximum number of items. A page of large tasks ends earlier.
+    /// Maximum number of items. A page may have fewer items if the tasks are large.
     limit: Option<usize>,
     /// The `cursor` of the previous page.
     cursor: Option<String>,
 }
 
-/// A side of a task.
+/// An agent's role in a task.
 #[derive(Clone, Copy, Deserialize, PartialEq, Eq, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ListRole {
@@ -243,12 +245,12 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
             };
             if side.replace(agent).is_some_and(|named| named != agent) {
                 let message =
-                    "cannot be combined with another agent for the same side: it names the caller's own";
+                    "cannot be combined with a filter that specifies a different agent for the same role";
                 return Err(Refusal::field(ErrorCode::InvalidPayload, "role", message).into());
             }
         }
         (Some(_), None) => {
-            let message = "needs an agent: X-Agent-ID";
+            let message = "is allowed only when acting as an agent. Set the X-Agent-ID header";
             return Err(Refusal::field(ErrorCode::InvalidPayload, "role", message).into());
         }
     }
@@ -286,12 +288,14 @@ async fn roles_if_any(app: &App, caller: &Caller, id: TaskId) -> Result<Vec<Role
 pub struct TaskWithCheckpoint<'a> {
     #[serde(flatten)]
     task: TaskView<'a>,
-    /// The newest checkpoint, if there is one. A client sees only those that were written on the task's channel.
+    /// The newest checkpoint, if any. A client sees only checkpoints that were written on the task's channel.
     #[serde(skip_serializing_if = "Option::is_none")]
     checkpoint: Option<Checkpoint>,
 }
 
-/// Shows a task to its parties.
+/// Returns a task.
+///
+/// Access is limited to its parties.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<TaskWithCheckpoint<'static>>), Refusals))]
 pub async fn show(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
@@ -314,7 +318,9 @@ pub async fn show_to(app: &App, caller: &Caller, id: TaskId) -> Result<Json, Ref
     Ok(Json::of(&TaskWithCheckpoint { task: shown(caller, &task), checkpoint }))
 }
 
-/// Completes a task, as its provider. Its stream ends with `stream.done`.
+/// Completes a task.
+///
+/// The caller must be the provider. Its stream ends with `stream.done`.
 #[utoipa::path(put, path = "/api/v1/tasks/{id}/complete", request_body = Completion,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
@@ -335,7 +341,9 @@ pub async fn complete(
     Answer::ok(&shown(&caller, &task))
 }
 
-/// Fails a task, as its provider. Its stream ends with `stream.error`, unless its queue retries it.
+/// Fails a task.
+///
+/// The caller must be the provider. Its stream ends with `stream.error`, unless its queue retries it.
 #[utoipa::path(put, path = "/api/v1/tasks/{id}/fail", request_body = Failure,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
@@ -351,8 +359,10 @@ pub async fn fail(app: State, caller: Caller, Id(id): Id<TaskId>, Body(failure):
     Answer::ok(&shown(&caller, &task))
 }
 
-/// Withdraws a task and its open children, as its client. Its stream ends with `stream.error` of type `cancelled`. An end
-/// user gets only the task's `id`, `status` and `error`.
+/// Cancels a task and its open children.
+///
+/// The caller must be the client. The stream ends with a `stream.error` of type `cancelled`. An end user receives only the
+/// task's `id`, `status` and `error`.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/cancel", request_body = Withdrawal,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
@@ -366,8 +376,10 @@ pub async fn cancel(app: State, party: Party, Id(id): Id<TaskId>, Body(body): Bo
     }
 }
 
-/// Answers some or all of a task's open questions, as its client. The first answer to a question counts: repeating it
-/// changes nothing, and another one is refused.
+/// Answers some or all of a task's open questions.
+///
+/// The caller must be the client. The first answer to a question is final. Repeating that answer has no effect, and a
+/// different answer is rejected.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/answers", request_body = AnswersRequest,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<OpenQuestions>), Refusals))]
@@ -387,7 +399,9 @@ pub struct Reassignment {
     provider_agent_id: AgentId,
 }
 
-/// Gives a pending task to another provider, as its client.
+/// Reassigns a pending task to another provider.
+///
+/// The caller must be the client.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/reassign", request_body = Reassignment,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
@@ -403,7 +417,7 @@ pub async fn reassign(
     Answer::ok(&shown(&caller, &task))
 }
 
-/// What happened to a task, oldest first.
+/// Returns a task's timeline, oldest entry first.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/timeline", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<Vec<TimelineEntry>>), Refusals))]
 pub async fn timeline(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
@@ -415,11 +429,11 @@ pub async fn timeline(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct MessageParams {
-    /// Only those of the client's side that answered no question.
+    /// Returns only steering messages, which are messages from the client that did not answer a question.
     steering: Option<bool>,
 }
 
-/// The messages about a task, oldest first.
+/// Lists the messages about a task, oldest first.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/messages",
     params(("id" = TaskId, Path, description = "The task."), MessageParams),
     responses((status = 200, body = Envelope<Vec<Note>>), Refusals))]
@@ -450,8 +464,10 @@ pub struct NewMessage {
     pub(super) content: String,
 }
 
-/// Writes a message about a task to its other parties; they get it as `new_message`. A client's message answers the
-/// first open `input` question. In a turn without one it steers the worker, or becomes the next turn if that ignores it.
+/// Sends a message about a task.
+///
+/// The other parties receive it as `new_message`. A client's message answers the first open `input` question. If a turn
+/// has no such question, the message steers the worker. If the worker ignores the message, it becomes the next turn.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/messages", request_body = NewMessage,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 201, body = Envelope<Note>), Refusals))]

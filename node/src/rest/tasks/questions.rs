@@ -17,15 +17,15 @@ use crate::rest::views::{Envelope, Refusals};
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct QuestionParams {
-    /// Only those of tasks that ask for this capability.
+    /// Filters by the task's capability.
     capability: Option<String>,
-    /// Only those of tasks made for this external client.
+    /// Filters by the task's end user.
     external_client: Option<String>,
-    /// Only those of tasks with all of these tags: `name=value` with commas between several, or a JSON object.
+    /// Only questions from tasks with all of these tags. Use comma-separated `name=value` pairs, or a JSON object.
     tags: Option<String>,
-    /// Only those of tasks from this time on. It may also be a day, or an age such as `2h`.
+    /// Only questions from tasks created at or after this time. Also accepts a date, or an age such as `2h`.
     created_after: Option<String>,
-    /// Only those of tasks from before this time.
+    /// Only questions from tasks created before this time.
     created_before: Option<String>,
     /// Maximum number of tasks to look at.
     limit: Option<usize>,
@@ -33,8 +33,10 @@ pub struct QuestionParams {
     cursor: Option<String>,
 }
 
-/// Lists the open questions with `to: "owner"` of the tasks that the caller has submitted and of their descendants, the
-/// newest task first. `limit` and `total_count` count the tasks that are looked at, so a page with a cursor may be empty.
+/// Lists open questions that have `to: "owner"`.
+///
+/// This covers the tasks that the caller submitted and their descendants, newest task first. `limit` and `total_count`
+/// count tasks rather than questions, so a page can be empty and still have a cursor.
 #[utoipa::path(get, path = "/api/v1/questions", params(QuestionParams),
     responses((status = 200, body = Envelope<Vec<StaffQuestion>>), Refusals))]
 pub async fn list_staff_questions(

@@ -69,7 +69,9 @@ pub async fn list_steps(
     Answer::page(&page_of(&app, &task, &params, Inspector::of(&caller.principal)).await?, Json::of)
 }
 
-/// Shows one step. Its result is for the worker, the worker's owner, and that owner's other agents.
+/// Returns one step.
+///
+/// Its result is visible only to the worker, the worker's owner, and that owner's other agents.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/steps/{number}",
     params(("id" = TaskId, Path, description = "The task."), ("number" = u32, Path, description = "The step.")),
     responses((status = 200, body = Envelope<StepDetail>), Refusals))]
@@ -78,7 +80,9 @@ pub async fn show_step(app: State, caller: Caller, Pair(id, number): Pair<TaskId
     Answer::ok(&app.core.tasks.steps.get(&task, number, Inspector::of(&caller.principal)).await?)
 }
 
-/// What the task's handler has logged, oldest first. A line is only for the worker that wrote it, and for its owner.
+/// Returns the handler's log, oldest line first.
+///
+/// Each line is visible only to the worker that wrote it and to that worker's owner.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/logs", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<Vec<LogLine>>), Refusals))]
 pub async fn logs(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
@@ -90,13 +94,15 @@ pub async fn logs(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct RecordParams {
-    /// The `next` of the page before.
+    /// The `next` value from the previous page.
     from: Option<u32>,
-    /// Only those that wait.
+    /// Returns only waiting records.
     waiting: Option<bool>,
 }
 
-/// A page of whole step records, for the worker that holds the task or may replay it.
+/// Returns a page of full step records.
+///
+/// The caller must have claimed the task, or be allowed to replay it.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/records", params(("id" = TaskId, Path, description = "The task."), RecordParams),
     responses((status = 200, body = Envelope<RecordPage>), Refusals))]
 pub async fn records(
@@ -114,8 +120,10 @@ pub async fn records(
     Answer::ok(&app.core.tasks.steps.records(&task, caller.acting()?.id, from, only_waiting).await?)
 }
 
-/// Lists the children that cannot start, for the task's worker. A worker that keeps its claim while it waits for a child
-/// asks from time to time, and parks the task if that child may need the slot or the room in a rule.
+/// Lists the children that cannot start yet.
+///
+/// A worker polls this while it waits for a child without releasing the parent. If the child needs the parent's slot or
+/// rule capacity, the worker parks the parent.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/children/queued", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<QueuedChildren>), Refusals))]
 pub async fn queued_children(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
@@ -146,15 +154,19 @@ pub async fn list_parked(app: State, caller: Caller, Params(params): Params<Page
     })
 }
 
-/// What the next claim of a waiting task would bring, without claiming it. It is for the task's last worker and the other
-/// agents of that worker's owner, who may also read its `records`, `history` and `state`.
+/// Previews the next claim of a waiting task, without claiming the task.
+///
+/// The caller must be the task's last worker, or an agent with the same owner. These agents can also read the task's
+/// `records`, `history` and `state`.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/replay", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<Assignment<'static>>), Refusals))]
 pub async fn replay(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
     Answer::ok(&app.core.tasks.assignments.replay(id, caller.acting()?.id).await?)
 }
 
-/// Creates up to 100 children of a task that the caller works on. Each is created or refused on its own, so give each a `key`.
+/// Creates up to 100 children of a task that the caller is working on.
+///
+/// Each child is created or rejected separately, so set a `key` on each to make retries safe.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/children", request_body = ChildrenRequest,
     params(("id" = TaskId, Path, description = "The parent.")),
     responses((status = 200, body = Envelope<Vec<CreatedChild>>), Refusals))]

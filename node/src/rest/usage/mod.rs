@@ -18,7 +18,9 @@ use crate::app::App;
 use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};
 
-/// Counts amounts that a task has used, or acquires them first. It is for the task's worker.
+/// Records a task's usage, or reserves usage in advance.
+///
+/// The caller must be the task's worker.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/usage", request_body = UsageReport,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<UsageAnswer>), Refusals))]
@@ -32,14 +34,16 @@ pub async fn report_usage(
     Answer::ok(&Box::pin(app.core.usage.report(worker.acting_agent()?, owner, id, report)).await?)
 }
 
-/// Shows what a task, its steps and its tree have used.
+/// Returns the usage of a task, its steps and its descendants.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/usage", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<TaskUsage>), Refusals))]
 pub async fn show_task_usage(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
     Answer::ok(&app.core.usage.of_task(&visible(&app, &caller, id).await?).await?)
 }
 
-/// Changes the budget of an open task, as its client. The tasks that it has stopped go on if there is room.
+/// Changes the budget of an open task.
+///
+/// The caller must be the client. Tasks that were paused by the budget continue if the new budget allows it.
 #[utoipa::path(put, path = "/api/v1/tasks/{id}/budget", request_body = BudgetChange,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<TaskUsage>), Refusals))]
@@ -57,16 +61,16 @@ pub async fn change_budget(
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct UsageParams {
-    /// A tag each of whose values gets a sum. It may also be `capability`, `user` or `conversation`.
+    /// Groups the totals by this tag, which can also be `capability`, `user` or `conversation`.
     pub per: Option<String>,
-    /// Gives each hour or day in UTC a sum.
+    /// Groups the totals by hour or day, in UTC.
     #[param(inline)]
     pub every: Option<Interval>,
-    /// Only that of tasks with these tags, as in `GET /tasks`.
+    /// Counts only tasks with these tags. The format is the same as in `GET /tasks`.
     pub tags: Option<String>,
-    /// Only from this time on: a time, a day, or an age such as `2h`. 30 days when absent.
+    /// The start of the period: a time, a date, or an age such as `2h`. Defaults to 30 days ago.
     pub since: Option<String>,
-    /// Only from before this time.
+    /// The end of the period (exclusive).
     pub before: Option<String>,
 }
 
@@ -91,7 +95,9 @@ pub async fn sums_for(app: &App, caller: &Caller, params: &UsageParams) -> Resul
     Ok(app.core.usage.sums(owner, UsageQuery { selection, per, every: params.every }).await?)
 }
 
-/// Adds up what the tasks of the caller's owner have used. The operator gets everybody's, unless it names a user.
+/// Returns usage totals for the tasks of the caller's owner.
+///
+/// The operator receives totals for all users, unless the request specifies a user.
 #[utoipa::path(get, path = "/api/v1/usage", params(UsageParams),
     responses((status = 200, body = Envelope<Vec<UsageSum>>), Refusals))]
 pub async fn sum_usage(app: State, caller: Caller, Params(params): Params<UsageParams>) -> Handled {

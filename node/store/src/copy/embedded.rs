@@ -31,7 +31,7 @@ pub async fn read(
 ) -> Result<Copied, Failure> {
     if !is_full(&folder.join(STORE)) {
         return Err(refused(format!(
-            "there is no store in {}: name the folder that holds {STORE}",
+            "there is no store in {}. Specify the folder that contains {STORE}",
             folder.display()
         )));
     }
@@ -45,7 +45,7 @@ pub async fn read(
     if !Sql::Sqlite(&main).exists(&is_ready, &[]).await? {
         main = migrated(&main).map_err(|error| {
             refused(format!(
-                "cannot prepare the source in a temporary file: {} (TMPDIR names its folder)",
+                "cannot prepare the source in a temporary file: {}. Set TMPDIR to use a different folder",
                 problem(error)
             ))
         })?;

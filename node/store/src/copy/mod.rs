@@ -72,7 +72,7 @@ async fn require_empty(sql: &Sql<'_>) -> Result<(), Failure> {
         return Ok(());
     }
     Err(refused(
-        "the target is not empty: it has users, agents or money. Name a new folder or an empty database",
+        "the target is not empty: it contains users, agents or money. Specify a new folder or an empty database",
     ))
 }
 
@@ -138,7 +138,7 @@ async fn transfer(
     let ledger = ledger::audit(&source.main).await?;
     let has_same_totals = ledger::totals(&source.main).await? == ledger::totals(&target.main).await?;
     if ledger::audit(&target.main).await? != ledger || !has_same_totals {
-        return Err(refused("the ledger of the copy differs from that of the source"));
+        return Err(refused("the copied ledger does not match the source ledger"));
     }
     Ok(Copied { rows: all_rows, ledger, damage, is_source_marked: false })
 }

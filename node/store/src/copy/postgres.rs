@@ -34,7 +34,7 @@ pub async fn read(
     connected(settings, async |sql, _| {
         if !has_store(&sql).await? {
             return Err(refused(
-                "there is no store in the source database. If it has a schema of its own, set store.schema",
+                "there is no store in the source database. If Muster's tables are in a separate schema, set store.schema",
             ));
         }
         require_unused(&sql, "source").await?;

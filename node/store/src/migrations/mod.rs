@@ -236,7 +236,7 @@ pub fn check(connection: &Connection) -> StoreResult<()> {
     let agents = "SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND name IN ('agents', 'meta')";
     let tables: i64 = connection.query_row(agents, [], |row| row.get(0)).map_err(sql_error)?;
     if version == 0 || tables < 2 {
-        return Err(StoreError::Unavailable("it has other tables".into()));
+        return Err(StoreError::Unavailable("the database does not contain Muster's tables".into()));
     }
     if version <= newest(Dialect::Sqlite) {
         return Ok(());
@@ -253,7 +253,8 @@ pub async fn check_copyable(sql: &Sql<'_>) -> Result<usize, Failure> {
         return Ok(current);
     }
     let problem = format!(
-        "the database has version {current}, this program knows versions up to {newest}: use a newer one"
+        "the database has version {current}, but this program supports only versions up to {newest}. \
+         Use a newer release of Muster"
     );
     Err(StoreError::Unavailable(problem).into())
 }
@@ -393,12 +394,14 @@ async fn check_names(sql: &Sql<'_>, texts: &[&'static str], current: usize) -> R
         return Ok(());
     }
     let advice = if current == 0 {
-        "Set store.schema, for example to muster, to give it a schema of its own"
+        "Set store.schema, for example to muster, to use a separate schema"
     } else {
-        "Move them to another schema"
+        "Move the existing objects to another schema"
     };
-    let problem =
-        format!("the schema already has {}, which Muster needs for itself. {advice}", taken.join(", "));
+    let problem = format!(
+        "the schema already has {}, and Muster needs to create objects with the same names. {advice}",
+        taken.join(", ")
+    );
     Err(StoreError::Unavailable(problem).into())
 }
 
@@ -455,7 +458,7 @@ pub(crate) mod tests {
         sqlite(&database).unwrap();
         database.lock().pragma_update(None, "user_version", newest(Dialect::Sqlite) + 1).unwrap();
         let error = sqlite(&database).unwrap_err();
-        assert!(error.to_string().contains("use a newer one"), "{error}");
+        assert!(error.to_string().contains("Use a newer release"), "{error}");
     }
 
     #[test]

@@ -41,8 +41,8 @@ pub(super) fn check_record(record: Option<&[u8]>) -> StoreResult<usize> {
         Err(_) => "does not record which releases can run on it".to_owned(),
     };
     Err(StoreError::Unavailable(format!(
-        "the store {needed}, and this program is Muster {RELEASE} (schema {}): use a newer one, or restore a backup from \
-         before the upgrade",
+        "the store {needed}, and this program is Muster {RELEASE} (schema {}). Use a newer release, or \
+         restore a backup from before the upgrade",
         own_schema()
     )))
 }
@@ -63,8 +63,8 @@ pub async fn admit_node(sql: &Sql<'_>) -> Result<bool, Failure> {
     let is_finalized = check(sql).await? == own_schema();
     if !is_finalized {
         tracing::warn!(
-            "this upgrade can still be rolled back, so the features that would prevent that are off. To turn them on, run \
-             `muster store finalize`"
+            "this upgrade can still be rolled back, so features that would prevent a rollback are \
+             disabled. To enable them, run `muster store finalize`"
         );
     }
     Ok(is_finalized)

@@ -81,7 +81,9 @@ pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<O
     let mut accepted = Vec::new();
     for (append, result) in appends.iter().zip(&mut results) {
         if pending.contains(&append.task) {
-            *result = Err(StoreError::Unavailable("some of the stream's keys cannot be read yet".into()));
+            *result = Err(StoreError::Unavailable(
+                "some of the stream's idempotency keys cannot be read yet".into(),
+            ));
         } else if result.is_ok()
             && let Some(stream) = streams.get_mut(&append.task)
         {

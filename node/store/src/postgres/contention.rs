@@ -99,7 +99,7 @@ impl Contention {
         };
         let late = |_| {
             Err(StoreError::Unavailable(
-                "a lock was held for too long, or the database does not answer".into(),
+                "a lock was held for too long, or the database is not responding".into(),
             ))
         };
         tokio::time::timeout(self.call_timeout, trying).await.unwrap_or_else(late)

@@ -66,8 +66,8 @@ impl FilterIndexes {
     }
 
     fn build(&self) -> StoreResult<()> {
-        const ADVICE: &str = "listing tasks by capability or end user reads this store's whole history. To add the indexes, run \
-                              `muster store index` as the tables' owner, without a pooler";
+        const ADVICE: &str = "indexes are missing, so listing tasks by capability or end user scans all tasks. To add the \
+            indexes, run `muster store index` as the tables' owner, without a pooler";
         // Behind a pooler, a session cannot turn its timeouts off.
         if self.target.is_pooled {
             tracing::warn!("{ADVICE}");

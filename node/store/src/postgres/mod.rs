@@ -115,7 +115,7 @@ impl Database {
             tracing::warn!(
                 allowed = probed.connections_max,
                 used,
-                "PostgreSQL allows few connections, so the node uses fewer than limits.store_connections_max"
+                "the node uses fewer connections than limits.store_connections_max, because PostgreSQL does not allow that many"
             );
         }
         let (shared, shares) = (Shared::default(), PoolSizes::of(used));
@@ -128,8 +128,8 @@ impl Database {
         migrated.map_err(|error| privileges::explained(error, &target))?;
         if pool.read(|c| async move { was_copied(&Sql::Postgres(&c)).await }).await? {
             tracing::warn!(
-                "this store was copied, and has nothing that was written to the copy. Start the node on the copy, or run \
-                 {UNMARK_COPIED} to go on with this store"
+                "this store was copied, and the copy may contain newer data. Start the node on the \
+                 copy, or run {UNMARK_COPIED} to keep using this store"
             );
         }
         let life =
@@ -234,7 +234,7 @@ pub(crate) async fn migrate(sql: &Sql<'_>, schema: Option<&str>, trusted: &[Stri
     let encoding: String =
         sql.one("SELECT current_setting('server_encoding')", &[], |row| row.take()).await?;
     if encoding != "UTF8" {
-        let problem = format!("the database has the encoding {encoding}, and must have UTF8");
+        let problem = format!("the database has the encoding {encoding}, but Muster requires UTF8");
         return Err(StoreError::Unavailable(problem).into());
     }
     let exists = "SELECT count(*) FROM pg_namespace WHERE nspname = ?1::text";

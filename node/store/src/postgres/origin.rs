@@ -73,8 +73,8 @@ pub async fn keep_current(pool: &Pool) -> StoreResult<()> {
         .await?
     {
         tracing::warn!(
-            "the database was restored or rewritten while this node was running, so answers may be incomplete. Stop all \
-             nodes and start them again, which resets the open tasks"
+            "the database was restored or rewritten while this node was running, so responses may be \
+             incomplete. Stop all nodes, then start them again to reset the open tasks"
         );
     }
     Ok(())

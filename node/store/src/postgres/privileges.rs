@@ -25,18 +25,24 @@ pub fn explained(error: StoreError, target: &Target) -> StoreError {
     } else if text.ends_with(TOO_MANY_CONNECTIONS) {
         "raise the CONNECTION LIMIT or max_connections, or lower limits.store_connections_max on the other nodes".into()
     } else if text.contains("UnknownIssuer") {
-        "name the certificate of the server's authority in sslrootcert or store.tls_ca".into()
+        "set sslrootcert or store.tls_ca to the certificate of the CA that signed the server's certificate"
+            .into()
     } else if text.contains("UnsupportedCertVersion") {
-        "the server's certificate is of X.509 version 1; issue it again with a subjectAltName, or name it itself in sslrootcert".into()
+        "the server's certificate uses X.509 version 1. Reissue it with a subjectAltName, or set \
+         sslrootcert to that certificate"
+            .into()
     } else if text.contains("TLS handshake") && target.config.get_ssl_mode() == SslMode::Prefer {
-        "a node does not fall back to a connection without TLS; sslmode=disable asks for one".into()
+        "Muster does not fall back to an unencrypted connection. To connect without TLS, set sslmode=disable"
+            .into()
     } else if text.contains("TLS handshake") && target.config.get_ssl_negotiation() == SslNegotiation::Direct
     {
         "sslnegotiation=direct needs PostgreSQL 17 or newer".into()
     } else if text.contains("password missing") {
-        "put it into store.url, or name a passfile there; PGPASSWORD is not read".into()
+        "add the password or a passfile parameter to store.url. PGPASSWORD is not read".into()
     } else if text.contains("unsupported startup parameter") {
-        "a pooler such as PgBouncer does not pass it on; leave it out of store.url, and set store.schema for a search_path".into()
+        "poolers such as PgBouncer do not forward this parameter, so remove it from store.url. To \
+         select a schema, set store.schema"
+            .into()
     } else {
         return error;
     };
@@ -48,29 +54,30 @@ fn advice(text: &str, role: &str, database: &str, schema: &str) -> String {
     let message = text.trim_end_matches(DENIED).trim_end();
     if message.contains("database") {
         return format!(
-            "its owner has to run GRANT CONNECT ON DATABASE {in_database} TO {role}, and for a new schema CREATE SCHEMA {schema} AUTHORIZATION {role}"
+            "ask the database's owner to run GRANT CONNECT ON DATABASE {in_database} TO {role}. For a new schema, also run CREATE SCHEMA {schema} AUTHORIZATION {role}"
         );
     }
     if message.contains("plpgsql") {
         return format!(
-            "an administrator has to run, in the database {in_database}, GRANT USAGE ON LANGUAGE plpgsql TO {role}"
+            "ask an administrator to run this in the database {in_database}: GRANT USAGE ON LANGUAGE plpgsql TO {role}"
         );
     }
     if message.contains("owner") {
         return format!(
-            "the tables belong to another role; it has to start the node after an update, or an administrator has to run, in \
-             the database {in_database}, REASSIGN OWNED BY that role TO {role}"
+            "the tables belong to another role. Start the node as that role after an upgrade, or ask an \
+             administrator to run this in the database {in_database}: REASSIGN OWNED BY that role TO \
+             {role}"
         );
     }
     if message.contains("table") || message.contains("sequence") {
         return format!(
-            "whoever owns the tables has to run, in the database {in_database}, GRANT ALL ON ALL TABLES IN SCHEMA {schema} TO \
+            "ask the tables' owner to run this in the database {in_database}: GRANT ALL ON ALL TABLES IN SCHEMA {schema} TO \
              {role}; GRANT ALL ON ALL SEQUENCES IN SCHEMA {schema} TO {role}"
         );
     }
     format!(
-        "the node makes its tables there; the owner of the database, or an administrator, has to run, in the database \
-         {in_database}, GRANT USAGE, CREATE ON SCHEMA {schema} TO {role}"
+        "the node needs to create tables. Ask the database's owner or an administrator to run this in the database \
+         {in_database}: GRANT USAGE, CREATE ON SCHEMA {schema} TO {role}"
     )
 }
 

@@ -586,7 +586,7 @@ async fn nodes_that_start_at_once_migrate_once_and_a_newer_database_is_refused()
     open(&url).await.close().await;
     let _none = server.query("migrated", "UPDATE meta SET value = '0999 9.0.0' WHERE key = 'oldest_release'");
     let refused = SqlStore::postgres(&url, None, &Limits::default()).await.err().unwrap();
-    assert!(refused.to_string().contains("use a newer one"), "{refused}");
+    assert!(refused.to_string().contains("Use a newer release"), "{refused}");
     let _none = server.query("postgres", "CREATE DATABASE latin ENCODING 'LATIN1' TEMPLATE template0");
     let refused = SqlStore::postgres(&server.url("latin"), None, &Limits::default()).await.err().unwrap();
     assert!(refused.to_string().contains("UTF8"), "{refused}");

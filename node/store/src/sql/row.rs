@@ -113,7 +113,7 @@ impl<'r> FromSql<'r> for Cell<'r> {
 #[must_use]
 pub fn broken() -> Failure {
     Damage::somewhere_in("an unknown table").report();
-    StoreError::Unavailable("a row of the database is damaged, or of a newer version".into()).into()
+    StoreError::Unavailable("a database row is damaged, or was written by a newer release".into()).into()
 }
 
 impl<'r> Row<'r> {

@@ -103,7 +103,7 @@ impl<T: 'static> Future for Typed<'_, T> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         Poll::Ready(match ready!(self.0.as_mut().poll(context)).map(Output::downcast) {
             Ok(Ok(result)) => Ok(*result),
-            Ok(Err(_)) => Err(StoreError::Unavailable("a transaction returned another type".into())),
+            Ok(Err(_)) => Err(StoreError::Unavailable("a transaction returned an unexpected type".into())),
             Err(error) => {
                 crate::metrics::count_failure(&error);
                 Err(error)

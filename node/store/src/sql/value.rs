@@ -208,7 +208,7 @@ impl ToSql for Value<'_> {
                 Type::INT2 => i16::try_from(*number)?.to_sql(kind, out),
                 Type::INT4 => i32::try_from(*number)?.to_sql(kind, out),
                 Type::INT8 => number.to_sql(kind, out),
-                _ => Err(format!("a whole number for a column of {kind}").into()),
+                _ => Err(format!("cannot write an integer to a column of type {kind}").into()),
             },
             Self::Real(number) => number.to_sql(kind, out),
             Self::Bool(yes) => yes.to_sql(kind, out),

@@ -64,8 +64,12 @@ pub fn back_up(folder: &Path, file: &Path, replace: bool) -> StoreResult<()> {
     }
     let is_in_store = [STORE, FIGURES].iter().any(|name| same_file(&folder.join(name), file));
     if is_in_store || (file.exists() && !replace) {
-        let advice = if is_in_store { "it is the store itself" } else { "--overwrite replaces it" };
-        return Err(refused(format!("{} is there already: {advice}", file.display())));
+        let advice = if is_in_store {
+            "it is the store itself, so choose another path"
+        } else {
+            "pass --overwrite to replace it"
+        };
+        return Err(refused(format!("{} already exists: {advice}", file.display())));
     }
     let partial = Partial::of(file)?;
     copy(&store, &partial.path)?;
@@ -180,20 +184,21 @@ pub fn restore(folder: &Path, file: &Path, replace: bool, now: Timestamp) -> Sto
         return Err(refused(format!("there is no file {}", file.display())));
     }
     if !is_full(file) {
-        return Err(refused(format!("{} is no backup: there is nothing in it", file.display())));
+        return Err(refused(format!("{} is not a backup: the file is empty", file.display())));
     }
     let _lock = folder::lock(folder)?;
     let (store, figures) = (folder.join(STORE), folder.join(FIGURES));
     if is_full(&store) && !replace {
         return Err(refused(format!(
-            "there is a store in {} already: --overwrite replaces it",
+            "{} already contains a store. Pass --overwrite to replace it",
             folder.display()
         )));
     }
     let partial = Partial::of(&store)?;
     let mut from = File::open(file).map_err(failed("read", file))?;
     std::io::copy(&mut from, &mut &partial.file).map_err(failed("copy", file))?;
-    let not_ours = |error| refused(format!("{} is no backup of a store: {}", file.display(), problem(error)));
+    let not_ours =
+        |error| refused(format!("{} is not a backup of a Muster store: {}", file.display(), problem(error)));
     check(&partial.path).map_err(not_ours)?;
     let connection = scratch(&partial.path)?;
     migrations::check(&connection).map_err(not_ours)?;
@@ -213,7 +218,7 @@ pub(crate) fn install(folder: &Path, partial: Partial, with_figures: Partial) ->
         settle(old)?;
     }
     for made in [&with_figures.path, &partial.path, &folder.join(LOCK)] {
-        private_files::give_to_owner_of_folder(made).map_err(failed("give away", made))?;
+        private_files::give_to_owner_of_folder(made).map_err(failed("change the owner of", made))?;
     }
     // The mark was about the store that is replaced.
     let _was_there = std::fs::remove_file(folder.join(COPIED));
@@ -248,7 +253,7 @@ fn settle(path: &Path) -> StoreResult<()> {
         let settled = Connection::open(path)
             .and_then(|connection| connection.pragma_update(None, "journal_mode", "DELETE"));
         if let Err(error) = settled {
-            tracing::warn!(path = %path.display(), %error, "the store that is replaced is damaged");
+            tracing::warn!(path = %path.display(), %error, "the store being replaced is damaged");
         }
     }
     for end in ["-wal", "-shm", "-journal"] {
@@ -375,7 +380,7 @@ mod tests {
         let new = place.path().join("new");
         for wrong in [&torn, &other, &text] {
             assert!(
-                said(restore(&folder, wrong, true, Timestamp::default())).contains("no backup"),
+                said(restore(&folder, wrong, true, Timestamp::default())).contains("not a backup"),
                 "{}",
                 wrong.display()
             );

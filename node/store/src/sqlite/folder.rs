@@ -49,9 +49,9 @@ pub fn check_name(folder: &Path) -> StoreResult<()> {
     let name = folder.to_string_lossy();
     let refused = |what: &str| Err(StoreError::Unavailable(format!("store.data_dir {what}")));
     if name.is_empty() {
-        refused("is empty: name a folder; `.` is the one that the node was started in")
+        refused("is empty. Specify a folder, or `.` for the working directory")
     } else if name.starts_with('~') || name.contains('$') {
-        refused(&format!("is {name}: `~` and variables are not expanded; write the whole path"))
+        refused(&format!("is {name}, but `~` and variables are not expanded. Write the full path"))
     } else {
         Ok(())
     }
@@ -66,10 +66,11 @@ pub fn protect(folder: &Path, allow_readable: bool) -> StoreResult<()> {
         Ok(true) => {}
         Ok(false) => tracing::warn!(
             folder = %folder.display(),
-            "others may look into the store's folder, though not into its files: give it to the node's user, mode 700"
+            "other users can list the store's folder, although they cannot read its files. Make the \
+             node's user the folder's owner, and set mode 700"
         ),
         Err(error) => {
-            tracing::warn!(folder = %folder.display(), %error, "cannot see who may look into the store's folder")
+            tracing::warn!(folder = %folder.display(), %error, "cannot check the permissions of the store's folder")
         }
     }
     for name in [LOCK, STORE, FIGURES] {
@@ -79,10 +80,10 @@ pub fn protect(folder: &Path, allow_readable: bool) -> StoreResult<()> {
             let Err(error) = private_files::protect(&file) else { continue };
             if !allow_readable {
                 return Err(StoreError::Unavailable(format!(
-                    "{error}; store.allow_readable_files = true leaves it as it is"
+                    "{error}. To start anyway, set store.allow_readable_files = true"
                 )));
             }
-            tracing::warn!(%error, "the store may be read by others");
+            tracing::warn!(%error, "the store is readable by other users");
         }
     }
     protect_copies(folder);
@@ -115,7 +116,7 @@ fn protect_copies(folder: &Path) {
         let name = entry.file_name();
         let is_copy = [STORE, FIGURES].iter().any(|own| name.as_encoded_bytes().starts_with(own.as_bytes()));
         if is_copy && let Err(error) = private_files::protect(&entry.path()) {
-            tracing::warn!(%error, "a copy of the store may be read by others");
+            tracing::warn!(%error, "a copy of the store is readable by other users");
         }
     }
 }

@@ -25,7 +25,11 @@ pub fn inspect(file: &Path, read_pages: bool) -> StoreResult<()> {
     }
     let found: String =
         connection.query_row("PRAGMA quick_check(1)", [], |row| row.get(0)).map_err(sql_error)?;
-    if found == "ok" { Ok(()) } else { Err(StoreError::Unavailable(format!("it is damaged: {found}"))) }
+    if found == "ok" {
+        Ok(())
+    } else {
+        Err(StoreError::Unavailable(format!("the database is damaged: {found}")))
+    }
 }
 
 /// The damaged rows of a store or a backup. Without `read_all`, only those of the journal.

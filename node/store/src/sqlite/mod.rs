@@ -72,8 +72,8 @@ impl Database {
         let mark = folder.join(folder::COPIED);
         if mark.exists() {
             tracing::warn!(
-                "this store was copied, and has nothing that was written to the copy. Start the node on the copy, or delete {} \
-                 to go on with this store",
+                "this store was copied, and the copy may contain newer data. Start the node on the \
+                 copy, or delete {} to keep using this store",
                 mark.display()
             );
         }
@@ -96,7 +96,8 @@ impl Database {
         let has_filter_indexes = ready(filter_indexes::create_if_quick(&Sql::Sqlite(&connection)))?;
         if !has_filter_indexes {
             tracing::warn!(
-                "listing tasks by capability or end user reads this store's whole history. To add the indexes, stop the node and run `muster store index`"
+                "indexes are missing, so listing tasks by capability or end user scans all tasks. To \
+                 add the indexes, stop the node and run `muster store index`"
             );
         }
         // Statement journals would spill to disk at 64 KiB. Set after the migrations, which may sort a whole table.
@@ -198,7 +199,7 @@ pub fn finalize(folder: &Path) -> StoreResult<()> {
     let connection =
         Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(|error| {
             StoreError::Unavailable(format!(
-                "{error}. Name the store with --config, or with --set store.data_dir=FOLDER"
+                "{error}. Specify the store with --config, or with --set store.data_dir=FOLDER"
             ))
         })?;
     configure(&connection)?;

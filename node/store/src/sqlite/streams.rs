@@ -54,7 +54,9 @@ pub fn store_chunks(database: &Embedded, task: TaskId, head: Head, chunks: &[Chu
     if moved == 1 {
         return Ok(());
     }
-    Err(StoreError::Unavailable("chunks do not follow those of the table".into()))
+    Err(StoreError::Unavailable(
+        "the sequence numbers of the new chunks do not follow the stored chunks".into(),
+    ))
 }
 
 /// Whether a row or a segment has one of these idempotency keys.

@@ -31,13 +31,14 @@ pub fn convert(connection: &Connection, folder: &Path) -> StoreResult<()> {
     {
         return Ok(());
     }
-    tracing::info!("rewriting the store once, so that it can give room back");
+    tracing::info!("rewriting the store once, so that it can release unused disk space");
     // A container may have no other writable folder.
     let converted = connection
         .pragma_update(None, "temp_store_directory", folder.to_string_lossy())
         .and_then(|()| connection.execute_batch("VACUUM"));
     if let Err(error) = converted {
-        tracing::warn!(%error, "the store cannot give room back yet; the next start tries again, and may need more free disk space");
+        tracing::warn!(%error, "the store cannot release unused disk space yet. The node will try again at its next start, and \
+            may need more free disk space");
     }
     connection.pragma_update(None, "temp_store_directory", "").map_err(sql_error)?;
     truncate_log(connection).map(drop)

@@ -212,7 +212,7 @@ impl Work {
             }
         }
         if let Err(error) = self.connection.lock().execute_batch("PRAGMA wal_checkpoint(TRUNCATE)") {
-            tracing::warn!(%error, "WAL checkpoint at close");
+            tracing::warn!(%error, "the WAL checkpoint failed while closing the store");
         }
     }
 

@@ -33,7 +33,11 @@ pub async fn post(sql: &Sql<'_>, entry: &Entry) -> Result<(), Failure> {
 pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> {
     if let Some(entry) = entries.iter().find(|entry| !entry.is_balanced()) {
         // An unbalanced entry is a bug; move no money.
-        return Err(StoreError::Unavailable(format!("{} does not add up", entry.operation)).into());
+        return Err(StoreError::Unavailable(format!(
+            "the debits and credits of the ledger entry {} do not balance",
+            entry.operation
+        ))
+        .into());
     }
     if entries.is_empty() {
         return Ok(());

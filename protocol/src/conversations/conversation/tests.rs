@@ -17,7 +17,7 @@ fn with_open(count: u8) -> Conversation {
 }
 
 fn superseded() -> Json {
-    Json::of(&json!({ "type": "superseded", "message": "a newer turn took its place" }))
+    Json::of(&json!({ "type": "superseded", "message": "a newer turn replaced this turn" }))
 }
 
 fn admit(

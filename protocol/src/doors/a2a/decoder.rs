@@ -196,7 +196,7 @@ impl TaskDecoder {
 
     fn status(&mut self, status: &Object, parts: &mut Vec<Part>) -> Result<Option<Outcome>, Refusal> {
         let state = State::read(&status.json("state"))
-            .ok_or_else(|| invalid("state", "must be a state of A2A 1.0"))?;
+            .ok_or_else(|| invalid("state", "must be a task state defined by A2A 1.0"))?;
         let message = in_camel_case(&status.object("message"));
         let extra = message.only(&["messageId", "metadata", "extensions"]).with(STATUS, state.as_str());
         let said: Vec<Part> = message

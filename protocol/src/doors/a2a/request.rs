@@ -68,18 +68,18 @@ pub fn read(body: &[u8], content_type: &str, version: &str, depth_max: usize) ->
         .filter(|id| !b"{[tf".contains(&id.as_bytes()[0]));
     let call = match envelope {
         _ if !content_type.is_empty() && !content_type.ends_with("json") => {
-            Err(CONTENT_TYPE_NOT_SUPPORTED.saying("send application/json"))
+            Err(CONTENT_TYPE_NOT_SUPPORTED.saying("the Content-Type must be application/json"))
         }
         Err(refusal) if refusal.code == ErrorCode::MalformedRequest => Err(refusal.into()),
         _ if !version.is_empty() && !version.split('.').take(2).eq(VERSION.split('.')) => {
-            Err(VERSION_NOT_SUPPORTED.saying("this server speaks A2A 1.0"))
+            Err(VERSION_NOT_SUPPORTED.saying("this server supports only A2A 1.0"))
         }
         Ok(envelope)
             if id.is_some() && envelope.text("jsonrpc") == "2.0" && envelope.string("method").is_some() =>
         {
             read_call(&envelope)
         }
-        _ => Err(INVALID_REQUEST.saying("send one JSON-RPC 2.0 request")),
+        _ => Err(INVALID_REQUEST.saying("the body must be a single JSON-RPC 2.0 request")),
     };
     (id.unwrap_or_else(Json::null), call)
 }
@@ -95,9 +95,9 @@ fn read_call(envelope: &Object) -> Result<Call, Error> {
         }
         "ListTasks" => Call::List(ListCall::read(&params)?),
         "CancelTask" => Call::Cancel(params.required("id")?),
-        "GetExtendedAgentCard" => return Err(UNSUPPORTED.saying("there is no extended card")),
+        "GetExtendedAgentCard" => return Err(UNSUPPORTED.saying("this agent has no extended agent card")),
         method if method.contains("TaskPushNotificationConfig") => return Err(no_push()),
-        _ => return Err(METHOD_NOT_FOUND.saying("Method not found: this server speaks A2A 1.0")),
+        _ => return Err(METHOD_NOT_FOUND.saying("Method not found: this server supports only A2A 1.0")),
     })
 }
 
@@ -252,12 +252,13 @@ impl ListCall {
         Ok(Self {
             context: given(params, "contextId")?,
             state: state
-                .map(|state| State::read(state).ok_or_else(|| invalid("status", "must be a task's state")))
+                .map(|state| State::read(state).ok_or_else(|| invalid("status", "must be an A2A task state")))
                 .transpose()?,
             changed_after: changed_after
                 .map_err(|_| invalid("statusTimestampAfter", "must be a time in ISO 8601"))?,
             page_size,
-            after: after.map_err(|_| invalid("pageToken", "must be a nextPageToken"))?,
+            after: after
+                .map_err(|_| invalid("pageToken", "must be the nextPageToken from an earlier response"))?,
             history_length: params.optional("historyLength")?,
             with_artifacts: params.optional("includeArtifacts")?.unwrap_or(false),
         })

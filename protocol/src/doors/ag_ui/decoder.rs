@@ -200,7 +200,9 @@ impl RunDecoder {
                 self.end_chunked(event, kind == PartKind::ToolCall, parts);
                 self.start(kind, event.required(field)?, event, parts)?
             }
-            (None, _) => return Err(invalid(field, "must name something that has started")),
+            (None, _) => {
+                return Err(invalid(field, "must refer to a message or tool call that has already started"));
+            }
         };
         let delta: Option<String> = if matches!(stage, "CONTENT" | "ARGS") {
             Some(event.required("delta")?)

@@ -141,7 +141,7 @@ impl StreamDecoder {
             }
             ("delta", Some(_)) => part.with_text(event.required::<String>("delta")?),
             (_, Some(place)) => self.texts.remove(place).with("done", &true),
-            (_, None) => return Err(invalid("id", "must be that of a text which has started")),
+            (_, None) => return Err(invalid("id", "must refer to a text part that has already started")),
         };
         self.write(AI_SDK.with_extra(written, event.without(&["type", "id", "delta"])), parts);
         Ok(())
@@ -154,7 +154,7 @@ impl StreamDecoder {
             let delta: String = event.required("inputTextDelta")?;
             self.inputs
                 .get_mut(&id)
-                .ok_or_else(|| invalid("toolCallId", "must be that of a call which has started"))?
+                .ok_or_else(|| invalid("toolCallId", "must refer to a tool call that has already started"))?
                 .push_str(&delta);
             self.write(call.with_text(delta), parts);
             return Ok(());
@@ -282,7 +282,7 @@ impl Decoder for StreamDecoder {
             ("reset", "step") if self.has_unfinished_output => {
                 return failed(Failure {
                     retry_in_ms: Some(0),
-                    ..Failure::transient("the server took back a step")
+                    ..Failure::transient("the server retracted a step that it had already streamed")
                 });
             }
             ("reset", "step") => {}

@@ -37,7 +37,7 @@ pub struct Continuation {
 
 #[must_use]
 pub fn unknown_answer() -> Refusal {
-    invalid("messages", "must end with a message of the user, or with an answer from this conversation")
+    invalid("messages", "must end with a user message, or with an assistant message from this conversation")
 }
 
 impl Request {

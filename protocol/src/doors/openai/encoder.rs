@@ -217,7 +217,8 @@ impl Encoder for CompletionEncoder {
         if !discarded.iter().any(|part| part.is_answer_text() && self.sent.contains_key(&seq_of(part))) {
             return Flow::Continue;
         }
-        let message = "the worker was lost in mid-answer, and this protocol cannot take text back: send the request again";
+        let message = "the worker was lost while it was answering, and this protocol cannot retract streamed text. \
+            Send the request again";
         events.push(error("server_error", "stream_restarted", message, None));
         Flow::End
     }

@@ -20,7 +20,7 @@ use crate::tasks::record::questions::{Answer, QuestionKind};
 const SENT: &str = "sent";
 
 pub(in crate::doors) const ENDS_WRONGLY: &str =
-    "must end with a message of the user, or with the results that a task waits for";
+    "must end with a user message, or with the tool results that a task is waiting for";
 
 pub struct Request {
     pub model: String,
@@ -38,7 +38,7 @@ impl Request {
             return Err(invalid("messages", "must have at least one message"));
         }
         if body.optional::<usize>("n")?.is_some_and(|count| count != 1) {
-            return Err(invalid("n", "must be 1: a task has one answer"));
+            return Err(invalid("n", "must be 1, because a task produces only one answer"));
         }
         Ok(Self {
             model,

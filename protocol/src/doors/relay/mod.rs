@@ -173,14 +173,16 @@ impl Failure {
 
     /// The server has ended its response in good form, but says that the answer is not whole.
     pub(super) fn cut_short(finish_reason: &str) -> Self {
-        Self::transient(format!("the server cut its answer short, for the reason \"{finish_reason}\""))
+        Self::transient(format!(
+            "the server ended its answer early, with the finish reason \"{finish_reason}\""
+        ))
     }
 
     #[must_use]
     pub fn malformed(why: &str) -> Self {
         Self::lasting(
             "malformed_response",
-            format!("the server's response does not follow the protocol that --protocol names: {why}"),
+            format!("the server's response does not follow the protocol selected with --protocol: {why}"),
         )
     }
 
@@ -219,7 +221,7 @@ impl Failure {
     }
 
     pub(super) fn cut_call() -> Self {
-        Self::transient("the arguments of the model's call are not whole JSON")
+        Self::transient("the arguments of the model's tool call are incomplete JSON")
     }
 
     /// The fields of `task.fail`.
@@ -233,7 +235,7 @@ impl Failure {
     /// `x-should-retry`, which OpenAI's and Anthropic's clients obey.
     #[must_use]
     pub fn of_status(status: u16, explanation: &str, error: &Object, should_retry: Option<bool>) -> Self {
-        let message = format!("the server answered HTTP {status} {explanation}");
+        let message = format!("the server returned HTTP {status} {explanation}");
         let may_succeed =
             is_transient(status) && error.text("code") != NO_CREDIT && error.kind() != NO_CREDIT;
         let failure = if should_retry.unwrap_or(may_succeed) {

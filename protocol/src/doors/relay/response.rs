@@ -97,9 +97,12 @@ impl ResponseReader {
     pub fn end(mut self, parts: &mut Vec<Part>) -> Outcome {
         self.last_outcome(parts).unwrap_or_else(|| {
             Outcome::Failed(if self.has_other_lines && !self.has_events {
-                Failure::malformed("it is no stream of events; check the URL and --protocol")
+                Failure::malformed("the response is not an event stream; check the URL and --protocol")
             } else {
-                Failure::transient("the server's response ended before its last event; if every one does, check the URL and --protocol")
+                Failure::transient(
+                    "the server's response ended before its last event. If this happens on every request, \
+                    check the URL and --protocol",
+                )
             })
         })
     }

@@ -76,7 +76,7 @@ impl<'a> Exchanged<'a> {
                 Some(had) if had.get("value").map(fingerprint) == answer.value.as_ref().map(fingerprint) => {}
                 Some(_) => {
                     let message =
-                        "has an answer to a question that has another already; the first one counts";
+                        "one of the questions already has a different answer, which cannot be changed";
                     return Err(Refusal::field(ErrorCode::AlreadyAnswered, "input", message));
                 }
             }
@@ -93,7 +93,7 @@ impl<'a> Exchanged<'a> {
         }
         let answers = self.new_among(given)?;
         if matches!(self.task.status, TaskStatus::Failed | TaskStatus::Cancelled) {
-            let message = "the task no longer waits for these answers: send a new message";
+            let message = "the task is no longer waiting for these answers. Send a new message";
             return Err(Refusal::saying(ErrorCode::TaskNotActive, message));
         }
         Ok(Continuation { answers, response: Some(ResponseId { task: self.task.id, number: place + 1 }) })
@@ -190,7 +190,7 @@ impl Request {
         let asked =
             place.and_then(|place| exchanged.rounds.get(place)).map_or(&[][..], |round| &round.asked[..]);
         if given.keys().any(|index| asked.iter().all(|asked| asked.index != *index)) {
-            return Err(invalid("input", "must answer only the previous response"));
+            return Err(invalid("input", "must contain answers only to requests in the previous response"));
         }
         let said = self.said();
         let is_same_target = is_target_of(&self.model, task);
@@ -208,8 +208,13 @@ impl Request {
                 Ok(Continuation { answers: exchanged.new_among(given)?, response: None })
             }
             (Some(place), None) if !given.is_empty() && is_same_target => exchanged.continued(place, given),
-            _ if given.is_empty() => Err(invalid("input", "must have a message of the user, or answers")),
-            _ => Err(invalid("model", "must be that of the task which waits for these answers")),
+            _ if given.is_empty() => {
+                Err(invalid("input", "must contain a user message, tool results or approval responses"))
+            }
+            _ => Err(invalid(
+                "model",
+                "must be the same model as in the request that started the waiting task",
+            )),
         }
     }
 
@@ -220,7 +225,7 @@ impl Request {
             match message.role.as_str() {
                 "assistant" => {
                     return Err(refused(
-                        "must not be the assistant's: editing a stored history is not supported",
+                        "must not be an assistant message, because editing a stored history is not supported",
                     ));
                 }
                 "tool" => {

@@ -144,7 +144,7 @@ impl EventDecoder {
                     && item.text("status") == "incomplete"
                     && item.json("content").as_str() == "[]" =>
             {
-                return Some(Failure::transient("the server has taken its text back"));
+                return Some(Failure::transient("the server retracted text that it had already streamed"));
             }
             "message" => self.whole_message(item, is_streamed, parts),
             "reasoning" => {
@@ -172,7 +172,7 @@ impl EventDecoder {
             }
             kind if FOR_CLIENT.contains(&kind) => {
                 return Some(Failure::malformed(&format!(
-                    "it has a {kind}, and only function calls are relayed"
+                    "the response contains a {kind}, but only function calls can be relayed"
                 )));
             }
             _ => self.others.push(RESPONSES.raw(item)),

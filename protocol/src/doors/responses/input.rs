@@ -127,7 +127,7 @@ fn read_output(item: &Object) -> Result<Json, Refusal> {
         return Ok(Json::of(&text));
     }
     let content = item.list("output").ok().filter(|_| item.has("output"));
-    let content = content.ok_or_else(|| invalid("output", "must be a string, or a list of content"))?;
+    let content = content.ok_or_else(|| invalid("output", "must be a string, or a list of content parts"))?;
     if content.iter().all(|piece| piece.kind() == "input_text") {
         return Ok(Json::of(&content.iter().map(|piece| piece.text("text")).collect::<String>()));
     }
@@ -193,7 +193,7 @@ pub(super) fn as_context(messages: &[Message]) -> Result<Vec<Message>, Refusal> 
             sent.parts.iter().filter(|part| part.kind != PartKind::Answer).cloned().collect();
         calls.extend(parts.iter().filter_map(|part| part.string("id")));
         if parts.iter().filter_map(|part| part.string("call")).any(|call| !calls.contains(&call)) {
-            let message = "must be that of an earlier function_call in input, or in the previous response";
+            let message = "must match an earlier function_call in `input` or in the previous response";
             return Err(invalid(&format!("input[{place}].call_id"), message));
         }
         let role = if sent.role == "tool" { "assistant" } else { &sent.role };

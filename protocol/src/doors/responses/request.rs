@@ -42,7 +42,7 @@ pub fn no_such_previous() -> Refusal {
 
 #[must_use]
 pub fn no_compaction() -> Refusal {
-    Refusal::invalid("compaction is not supported: a worker shortens its own history")
+    Refusal::invalid("compaction is not supported. Shorten the history in the worker instead")
 }
 
 /// `None` for the entry by which a client says that it takes approval requests.
@@ -74,7 +74,7 @@ impl Request {
         let options = read_options(body)?;
         let messages = input::read(body)?;
         if messages.is_empty() {
-            return Err(invalid("input", "must be a string, or have at least one item"));
+            return Err(invalid("input", "must be a string or a non-empty list"));
         }
         let previous = body.optional::<String>("previous_response_id")?;
         let previous = previous.map(|id| ResponseId::read(&id).ok_or_else(no_such_previous)).transpose()?;
@@ -83,7 +83,7 @@ impl Request {
             return Err(invalid("conversation", "must be a name, or an object with the name as its id"));
         }
         if previous.is_some() && conversation.is_some() {
-            return Err(invalid("conversation", "cannot be given together with previous_response_id"));
+            return Err(invalid("conversation", "cannot be combined with previous_response_id"));
         }
         Ok(Self {
             model,

@@ -61,12 +61,13 @@ fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
     let Flat { method, url, headers, props, .. } = flat;
     let level = flat.level.max(1);
     if flat.id.as_ref().is_some_and(|id| id.contains('\0')) {
-        return Err("the name of a timer cannot hold U+0000".into());
+        return Err("a timer's name must not contain U+0000".into());
     }
     let event = match flat.what.as_str() {
         "wake" => Event::Wake,
         "call" => {
-            let args = flat.args.filter(|args| args.as_bytes().starts_with(b"[")).ok_or("args is a list")?;
+            let args =
+                flat.args.filter(|args| args.as_bytes().starts_with(b"[")).ok_or("args must be a list")?;
             Event::AgentCall { from: SmolStr::default(), level, method, args, clone: flat.clone }
         }
         "request" => {
@@ -81,14 +82,16 @@ fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
         "cancel" => return Ok(HostRequest::Store(Command::Cancel(flat.id.ok_or("id is missing")?))),
         "sync" => return Ok(HostRequest::Sync),
         "delete" => return Ok(HostRequest::Store(Command::Delete)),
-        other => return Err(format!("the server cannot be asked for {other:.100}")),
+        other => return Err(format!("the server does not support the request type {other:.100}")),
     };
     if level > LEVELS_MAX {
-        return Err(format!("agents call each other {LEVELS_MAX} levels deep at most"));
+        return Err(format!("calls between agents can be nested at most {LEVELS_MAX} levels deep"));
     }
     let most = sizes.body_bytes_max();
     if event.weight() > most || props.as_ref().is_some_and(|props| props.as_bytes().len() > PROPS_BYTES_MAX) {
-        return Err(format!("another agent is given {most} bytes at most, and props of 1 MiB"));
+        return Err(format!(
+            "a call to another agent can contain at most {most} bytes of data and 1 MiB of props"
+        ));
     }
     let class = names::class(&flat.class).ok_or(names::CLASS_RULE)?;
     let name = names::instance(&flat.name).ok_or(names::INSTANCE_RULE)?;

@@ -72,15 +72,16 @@ const REASON_BYTES_MAX: usize = 1_024;
 pub(super) fn body(text: Option<SmolStr>, coded: Option<String>) -> Result<Option<Body>, &'static str> {
     match (text, coded) {
         (Some(text), _) => Ok(Some(Body::Text(text))),
-        (None, Some(coded)) => {
-            BASE64.decode(coded).map(|data| Some(Body::Binary(data))).map_err(|_| "b64 is not Base64")
-        }
+        (None, Some(coded)) => BASE64
+            .decode(coded)
+            .map(|data| Some(Body::Binary(data)))
+            .map_err(|_| "the field `b64` is not valid Base64"),
         (None, None) => Ok(None),
     }
 }
 
 fn within(what: &str, bytes: usize, most: usize) -> Result<(), String> {
-    if bytes > most { Err(format!("{what} has {most} bytes at most")) } else { Ok(()) }
+    if bytes > most { Err(format!("{what} must be at most {most} bytes")) } else { Ok(()) }
 }
 
 impl Flat<'_> {
@@ -96,7 +97,7 @@ impl Flat<'_> {
 
     fn hello(mut self) -> Result<Hello, String> {
         if self.classes.len() > CLASSES_MAX {
-            return Err(format!("a host has {CLASSES_MAX} classes at most"));
+            return Err(format!("a host can serve at most {CLASSES_MAX} classes"));
         }
         for class in &mut self.classes {
             class.class = names::class(&class.class).ok_or(names::CLASS_RULE)?;
@@ -106,7 +107,7 @@ impl Flat<'_> {
             }
         }
         if self.classes.iter().filter(|class| class.marketplace.is_some()).count() > 1 {
-            return Err("one class of a host gets the tasks of its agent, not several".into());
+            return Err("only one class on a host can receive tasks".into());
         }
         let slots = self.slots.unwrap_or(SLOTS_MAX).min(SLOTS_MAX);
         Ok(Hello { classes: self.classes, slots, resume: self.resume.map(|session| (session, self.got)) })
@@ -117,7 +118,7 @@ impl Flat<'_> {
         if tags.len() > TAGS_MAX || tags.iter().any(|tag| !(1..=TAG_CHARS_MAX).contains(&tag.chars().count()))
         {
             return Err(format!(
-                "a connection has {TAGS_MAX} tags at most, of 1 to {TAG_CHARS_MAX} characters"
+                "a connection can have at most {TAGS_MAX} tags, each with 1 to {TAG_CHARS_MAX} characters"
             ));
         }
         within(
@@ -130,7 +131,7 @@ impl Flat<'_> {
     }
 
     fn message(&mut self, sizes: Sizes) -> Result<Body, String> {
-        let body = self.body()?.ok_or("text or b64 is missing")?;
+        let body = self.body()?.ok_or("the frame must have a `text` or `b64` field")?;
         within("a message", body.as_bytes().len(), sizes.message_bytes_max)?;
         Ok(body)
     }
@@ -152,17 +153,22 @@ impl Flat<'_> {
                 TunnelFrame::Close { code: self.code.unwrap_or(1000), reason: self.reason }
             }
         };
-        Ok(FromHost::Tunnel(self.s.ok_or("s is missing")?, frame))
+        Ok(FromHost::Tunnel(self.s.ok_or("the field `s` is missing")?, frame))
     }
 
     fn pages(&self, most: usize) -> Result<Pages, String> {
         let size = self.size.ok_or("size is missing")?;
         if size as usize > most {
-            return Err(format!("a database has {most} pages at most"));
+            return Err(format!("a database can have at most {most} pages"));
         }
         let page = |(number, coded): (&u32, &String)| {
             let page = BASE64.decode(coded).ok().filter(|page| page.len() == PAGE_BYTES && *number < size);
-            Ok((*number, page.ok_or("a page is 4096 bytes as Base64, under a number below size")?))
+            Ok((
+                *number,
+                page.ok_or(
+                    "each page must be 4096 bytes encoded as Base64, and its number must be less than `size`",
+                )?,
+            ))
         };
         Ok(Pages { size, put: self.put.iter().map(page).collect::<Result<_, String>>()? })
     }
@@ -182,8 +188,10 @@ fn read_exactly(text: &str, sizes: Sizes) -> Result<FromHost, String> {
         "drain" => return Ok(FromHost::Drain),
         "tunnel_open" | "tunnel_send" | "tunnel_wait" | "tunnel_close" => return flat.tunnel(text, sizes),
         "ask" => {
-            let (question, asked) =
-                (flat.q.ok_or("q is missing")?, host_request::read(&without_lone_surrogates(text), sizes));
+            let (question, asked) = (
+                flat.q.ok_or("the field `q` is missing")?,
+                host_request::read(&without_lone_surrogates(text), sizes),
+            );
             if flat.i.is_none() {
                 return Ok(FromHost::Ask(question, asked));
             }
@@ -191,19 +199,21 @@ fn read_exactly(text: &str, sizes: Sizes) -> Result<FromHost, String> {
         }
         _ => spoken(&mut flat, sizes)?,
     };
-    Ok(FromHost::Of(flat.i.ok_or("i is missing")?, spoken))
+    Ok(FromHost::Of(flat.i.ok_or("the field `i` is missing")?, spoken))
 }
 
 fn spoken(flat: &mut Flat<'_>, sizes: Sizes) -> Result<InstanceFrame, String> {
     Ok(match flat.t {
-        "connection" => InstanceFrame::Connection(flat.c.ok_or("c is missing")?, flat.decision()?),
+        "connection" => {
+            InstanceFrame::Connection(flat.c.ok_or("the field `c` is missing")?, flat.decision()?)
+        }
         "pages" => InstanceFrame::Pages { pages: flat.pages(sizes.pages_max())?, more: flat.more },
         "send" => {
-            let to = flat.to.ok_or("to is missing")?.get();
+            let to = flat.to.ok_or("the field `to` is missing")?.get();
             let to = match to.parse() {
                 Ok(client) => To::One(client),
                 Err(_) if to == "\"*\"" => To::All { except: std::mem::take(&mut flat.except) },
-                Err(_) => return Err("to is the number of a connection, or \"*\"".into()),
+                Err(_) => return Err("the field `to` must be a connection number or \"*\"".into()),
             };
             InstanceFrame::Send { to, body: flat.message(sizes)? }
         }
@@ -213,7 +223,7 @@ fn spoken(flat: &mut Flat<'_>, sizes: Sizes) -> Result<InstanceFrame, String> {
             InstanceFrame::State { value: Json::from_raw(value), from: flat.from }
         }
         "close" => InstanceFrame::Close {
-            client: flat.c.ok_or("c is missing")?,
+            client: flat.c.ok_or("the field `c` is missing")?,
             // Agents often forward another socket's close code, which may be a reserved one.
             code: flat.code.filter(|code| may_be_received(*code)).unwrap_or(1000),
             reason: std::mem::take(&mut flat.reason),
@@ -222,12 +232,12 @@ fn spoken(flat: &mut Flat<'_>, sizes: Sizes) -> Result<InstanceFrame, String> {
             // Verbatim: a chunk may end in a high surrogate that pairs with the next chunk.
             let value = flat.value.take().map(|raw| Json::from_trusted_bytes(raw.get().to_owned().into()));
             InstanceFrame::Part {
-                event: flat.n.ok_or("n is missing")?,
+                event: flat.n.ok_or("the field `n` is missing")?,
                 given: EventOutput { value, ..flat.given()? },
             }
         }
         "done" => InstanceFrame::Done {
-            event: flat.n.ok_or("n is missing")?,
+            event: flat.n.ok_or("the field `n` is missing")?,
             result: match flat.error.take() {
                 Some(error) => Err(error),
                 None => Ok(flat.given()?),
@@ -235,6 +245,6 @@ fn spoken(flat: &mut Flat<'_>, sizes: Sizes) -> Result<InstanceFrame, String> {
         },
         "idle" => InstanceFrame::Idle,
         "stopped" => InstanceFrame::Stopped,
-        other => return Err(format!("there is no frame {other:?}")),
+        other => return Err(format!("unknown frame type {other:?}")),
     })
 }

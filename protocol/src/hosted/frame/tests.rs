@@ -23,17 +23,17 @@ fn frames_beyond_their_bounds_are_refused() {
     let (class, large) = (json!({ "class": "a", "marketplace": "b" }), "x".repeat(1024 * 1024 + 1));
     for (frame, problem) in [
         (json!({ "t": "hello", "classes": vec![&class; 101] }), "100 classes"),
-        (json!({ "t": "hello", "classes": [class, class] }), "not several"),
-        (json!({ "t": "hello", "classes": [{ "class": "a/b" }] }), "name of a class"),
-        (json!({ "t": "send", "i": 1, "to": 1, "text": large }), "a message has"),
-        (json!({ "t": "state", "i": 1, "value": large }), "a state has"),
+        (json!({ "t": "hello", "classes": [class, class] }), "only one class"),
+        (json!({ "t": "hello", "classes": [{ "class": "a/b" }] }), "a class name must"),
+        (json!({ "t": "send", "i": 1, "to": 1, "text": large }), "a message must be at most"),
+        (json!({ "t": "state", "i": 1, "value": large }), "a state must be at most"),
         (json!({ "t": "connection", "i": 1, "c": 1, "state": large[..65_536] }), "connection's state"),
         (json!({ "t": "connection", "i": 1, "c": 1, "tags": vec!["a"; 11] }), "10 tags"),
         (json!({ "t": "connection", "i": 1, "c": 1, "tags": [large[..257]] }), "256 characters"),
         (json!({ "t": "pages", "i": 1, "size": 2_561 }), "2560 pages"),
         (json!({ "t": "pages", "i": 1, "size": 1, "put": { "0": "AA==" } }), "4096 bytes"),
-        (json!({ "t": "idle" }), "i is missing"),
-        (json!({ "t": "fly", "i": 1 }), "no frame"),
+        (json!({ "t": "idle" }), "`i` is missing"),
+        (json!({ "t": "fly", "i": 1 }), "unknown frame type"),
     ] {
         let error = read(&frame.to_string()).unwrap_err();
         assert!(error.contains(problem), "{problem}: {error}");
@@ -47,11 +47,11 @@ fn frames_beyond_their_bounds_are_refused() {
 #[test]
 fn a_wrong_question_is_answered_and_ends_no_link() {
     for (fields, problem) in [
-        (r#""what":"wake","class":"a/b","name":"x""#, "name of a class"),
-        (r#""what":"wake","class":"a","name":"""#, "name of an agent"),
-        (r#""what":"call","class":"a","name":"x","args":{}"#, "args is a list"),
+        (r#""what":"wake","class":"a/b","name":"x""#, "a class name must"),
+        (r#""what":"wake","class":"a","name":"""#, "an agent name must"),
+        (r#""what":"call","class":"a","name":"x","args":{}"#, "args must be a list"),
         (r#""what":"call","class":"a","name":"x","args":[],"level":9"#, "8 levels"),
-        (r#""what":"fly""#, "cannot be asked"),
+        (r#""what":"fly""#, "does not support the request type"),
     ] {
         let read = read(&format!(r#"{{"t":"ask","q":1,{fields}}}"#));
         assert!(

@@ -59,7 +59,7 @@ impl Instance {
         self.clients.insert(number, Box::new(client));
         let most = self.limits.hosted_connections_max;
         if !is_back && self.clients.len() > most {
-            self.dismiss(number, 1013, &format!("an agent has {most} connections at most"));
+            self.dismiss(number, 1013, &format!("an agent can have at most {most} connections"));
         }
     }
 

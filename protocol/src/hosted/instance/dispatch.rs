@@ -51,7 +51,8 @@ impl Instance {
                 self.respond(&Source::Asker(node, number), Part::End);
             }
             Visit::Ask(number, _) if self.is_full() => {
-                let refusal = Part::Failed(Failure::NotRun, "too much waits for this agent".into());
+                let refusal =
+                    Part::Failed(Failure::NotRun, "too many messages are queued for this agent".into());
                 self.respond(&Source::Asker(node, number), refusal);
             }
             Visit::Ask(number, inquiry) => {
@@ -140,7 +141,7 @@ impl Instance {
                 }
                 // The store holds the next one back, unless the running one has replaced or cancelled itself.
                 _ if matches!(waiting.event, Event::Timer(_)) && self.running_timer().is_some() => {
-                    self.refuse(&waiting, Failure::NotRun, "another timer runs".into())
+                    self.refuse(&waiting, Failure::NotRun, "another timer is still running".into())
                 }
                 _ => self.send(waiting),
             }
@@ -178,7 +179,7 @@ impl Instance {
                     }
                 }
                 Some(ClientFrame::Call { id, .. }) if id.len() > CALL_ID_BYTES_MAX => {
-                    return self.close(number, 1009, "the id of a call has 256 bytes at most");
+                    return self.close(number, 1009, "a call id must be at most 256 bytes");
                 }
                 Some(ClientFrame::Call { id, method, args }) => {
                     waiting.event = Event::Call { id, method, args }
@@ -203,7 +204,8 @@ impl Instance {
         let frame = frame::event(self.start(), self.run.numbers, client, &waiting.event, waiting.again);
         let most = Sizes::of(&self.limits).frame_bytes_max();
         if frame.as_bytes().len() + ENVELOPE_BYTES > most {
-            let problem = format!("as JSON, this is over the {most} bytes that a hosted agent can receive");
+            let problem =
+                format!("the JSON-encoded data exceeds the {most} bytes that a hosted agent can receive");
             return self.refuse(&waiting, Failure::TooLarge, problem.into());
         }
         self.order(HostOrder::Event(frame));
@@ -222,9 +224,9 @@ impl Instance {
             return;
         }
         let why = if self.is_seeking {
-            "No host has this agent's code just now; nothing has run"
+            "No host is available for this agent, so the request did not run. Retry later"
         } else {
-            "The agent did not get to this in time; it has not run"
+            "The request timed out in the agent's queue and did not run. Retry later"
         };
         for waiting in self.queue.extract(|waiting| waiting.expires_ms.is_some_and(|at| now_ms >= at)) {
             self.refuse(&waiting, Failure::NotRun, why.into());

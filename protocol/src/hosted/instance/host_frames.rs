@@ -63,9 +63,10 @@ impl Instance {
                 self.run.calls += 1;
                 return self.out.push(Effect::Call(self.start(), question, call));
             }
-            HostRequest::Agent(_) => {
-                Problem { why: format!("an agent waits for {most} others at most"), retry: true }
-            }
+            HostRequest::Agent(_) => Problem {
+                why: format!("an agent can have at most {most} calls to other agents in progress"),
+                retry: true,
+            },
             // Reached only after deletion; otherwise the command went to the store.
             HostRequest::Store(_) => "this agent was deleted".to_owned().into(),
             HostRequest::Sync => return self.tell(&ToHost::answer(question, &Ok(None))),

@@ -115,7 +115,7 @@ impl Instance {
                         self.refuse(
                             &sent,
                             Failure::Threw,
-                            "the agent was lost again and again while it worked on this".into(),
+                            "the agent was interrupted repeatedly while it was handling this request".into(),
                         );
                     }
                 }
@@ -152,7 +152,7 @@ impl Instance {
     #[must_use]
     pub fn fail(&mut self) -> Vec<Effect> {
         self.abandon_start();
-        self.dismiss_all(1011, "the server had a fault");
+        self.dismiss_all(1011, "internal server error");
         self.take(super::Input::Owned(false), self.now_ms)
     }
 }

@@ -163,12 +163,12 @@ impl Instance {
                 self.end_start();
                 self.refuse_all(
                     Failure::NotRun,
-                    "stored data has reached its quota, so no new agent is created",
+                    "the agent cannot be created, because the owner's stored data has reached its quota",
                 );
             }
             Outcome::Full => {
                 self.end_start();
-                self.refuse_all(Failure::NotRun, "this class has as many agents as it may");
+                self.refuse_all(Failure::NotRun, "this class has reached its limit of agent instances");
             }
             Outcome::Away => {
                 if self.run.phase == Phase::Claiming {

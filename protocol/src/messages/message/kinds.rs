@@ -75,7 +75,7 @@ pub fn check(kind: &str, payload: &Json) -> Result<(), Refusal> {
     }
     match kind {
         TASK_HANDOFF if value.get("task_id").is_none() && value.get("task").is_none() => {
-            Err(refuse("payload", "task_id or task"))
+            Err(refuse("payload", "an object with task_id or task"))
         }
         TASK_HANDOFF => match value.get("task") {
             // `price` belongs in the payload. Ignoring it here would create an unpaid task.
@@ -152,9 +152,9 @@ impl Form {
             Self::Object => "an object".into(),
             Self::Texts => "an array of strings".into(),
             Self::Amount => "an amount".into(),
-            Self::Number(None) => "a number from 0".into(),
+            Self::Number(None) => "a non-negative number".into(),
             Self::Number(Some(most)) => format!("a number from 0 to {most}"),
-            Self::Whole => "a whole number from 0".into(),
+            Self::Whole => "a non-negative integer".into(),
             Self::OneOf(texts) => format!("one of {}", texts.join(", ")),
         }
     }

@@ -40,7 +40,7 @@ pub struct SignedOffer {
     pub amount: Amount,
     /// Position among its author's offers, from 1.
     pub own_offer_no: u32,
-    /// As it was sent.
+    /// The signature as it was sent.
     pub signature: String,
     /// The text that was signed.
     pub statement: String,
@@ -52,7 +52,7 @@ pub struct SignedOffer {
 pub struct Acceptance {
     /// The agent that accepted.
     pub agent_id: AgentId,
-    /// As it was sent.
+    /// The signature as it was sent.
     pub signature: String,
     /// The text that was signed.
     pub statement: String,
@@ -77,17 +77,17 @@ pub struct Document {
     pub base_price: Amount,
     /// The agreed amount: the mean of both offers, rounded down to micro-units, or the only offer.
     pub amount: Amount,
-    /// What else was agreed.
+    /// The agreed terms, other than the price.
     pub terms: Json,
     /// SHA-256 of the canonical form (RFC 8785) of the terms, hex.
     pub terms_sha256: String,
-    /// The client's latest offer; null if it made none, and accepted the provider's.
+    /// The client's latest offer. Null if the client accepted without making an offer.
     pub client_offer: Option<SignedOffer>,
-    /// The provider's latest offer; null if it made none, and accepted the client's.
+    /// The provider's latest offer. Null if the provider accepted without making an offer.
     pub provider_offer: Option<SignedOffer>,
-    /// Who accepted.
+    /// The signed acceptance.
     pub accept: Acceptance,
-    /// The keys of both, base64, by agent.
+    /// The public keys of both agents in base64, by agent id.
     pub public_keys: BTreeMap<AgentId, String>,
     /// When it was made.
     pub created_at: Timestamp,
@@ -163,12 +163,12 @@ pub struct Broken(pub String);
 impl Document {
     fn key(&self, agent: AgentId) -> Result<PublicKey, String> {
         let text =
-            self.public_keys.get(&agent).ok_or_else(|| format!("there is no public key of {agent}"))?;
+            self.public_keys.get(&agent).ok_or_else(|| format!("the public key of {agent} is missing"))?;
         PublicKey::parse(text).map_err(|_| format!("the public key of {agent} is invalid"))
     }
 
     fn terms_digest(&self) -> Result<Digest, String> {
-        Digest::parse(&self.terms_sha256).ok_or_else(|| "terms_sha256 is not a SHA-256".to_owned())
+        Digest::parse(&self.terms_sha256).ok_or_else(|| "terms_sha256 is not a SHA-256 hash".to_owned())
     }
 
     /// What the server signs.
@@ -213,14 +213,16 @@ impl Document {
     fn check(&self, pinned: Option<&PublicKey>) -> Result<Vec<String>, String> {
         let (client, provider) = (self.client_agent_id, self.provider_agent_id);
         if client == provider {
-            return Err("client and provider are one agent".into());
+            return Err("the client and the provider are the same agent".into());
         }
         if self.public_keys.len() != 2 {
-            return Err("there are public keys of others".into());
+            return Err(
+                "the agreement contains public keys of agents other than the client and the provider".into(),
+            );
         }
         let terms = self.terms_digest()?;
         if Digest::of_json(&self.terms).ok() != Some(terms) {
-            return Err("terms_sha256 is not that of the terms".into());
+            return Err("terms_sha256 does not match the hash of the terms".into());
         }
         for (what, agent, offer) in
             [("client_offer", client, &self.client_offer), ("provider_offer", provider, &self.provider_offer)]
@@ -228,7 +230,9 @@ impl Document {
             let Some(offer) = offer else {
                 // A side is bound only by what it has signed.
                 if self.accept.agent_id != agent {
-                    return Err(format!("{what}: there is none, and that side has not accepted either"));
+                    return Err(format!(
+                        "{what} is missing, and that agent did not sign the acceptance either"
+                    ));
                 }
                 continue;
             };
@@ -236,7 +240,7 @@ impl Document {
             same_text(what, &offer.statement, &text)?;
             signed(what, &self.key(agent)?, &text, &offer.signature)?;
             if amount_max(self.base_price).is_some_and(|max| offer.amount > max) {
-                return Err(format!("{what} is above twice the base price"));
+                return Err(format!("{what} is more than twice the base price"));
             }
         }
         let offered = (
@@ -252,14 +256,14 @@ impl Document {
         }
         let accepter = self.accept.agent_id;
         if accepter != client && accepter != provider {
-            return Err("who accepted is neither client nor provider".into());
+            return Err("the accepting agent is neither the client nor the provider".into());
         }
         let text = statement::accept(&self.session_id, &accepter, self.amount, offered.0, offered.1, terms);
         same_text("accept", &self.accept.statement, &text)?;
         signed("accept", &self.key(accepter)?, &text, &self.accept.signature)?;
         let server = PublicKey::parse(&self.server_key).map_err(|_| "server_key is invalid".to_owned())?;
         if pinned.is_some_and(|pinned| *pinned != server) {
-            return Err("it was signed by another server".into());
+            return Err("the agreement was signed by another server".into());
         }
         let text = self.attested()?;
         same_text("server_statement", &self.server_statement, &text)?;
@@ -294,7 +298,7 @@ fn same_text(what: &str, stored: &str, rebuilt: &str) -> Result<(), String> {
     if stored == rebuilt {
         Ok(())
     } else {
-        Err(format!("{what}: the statement does not say what the fields say"))
+        Err(format!("{what}: the signed statement does not match the agreement's fields"))
     }
 }
 

@@ -21,14 +21,15 @@ pub struct OpenRequest {
     pub provider_agent_id: Option<AgentId>,
     /// The first proposal: round 1.
     pub amount: Amount,
-    /// What else is proposed: an object; `{}` when absent.
+    /// An object with the proposed terms, other than the price. Defaults to `{}`.
     pub terms: Option<Json>,
-    /// A task between the two, which then says who is client and who provider.
+    /// An existing task between the two agents. It determines which agent is the client and which is the provider.
     pub task_id: Option<TaskId>,
-    /// A task that the caller works on. It gets the event `muster:deal:<id>` at each move of the other side and at the end. If
-    /// the task ends first, the negotiation is rejected.
+    /// A task that the caller is working on. It receives the event `muster:deal:<id>` whenever the other agent responds,
+    /// and when the negotiation ends. If the task ends first, the negotiation is rejected.
     pub waiting_task_id: Option<TaskId>,
-    /// An unused UUID chosen by the caller. Required to sign the first proposal, as the signature covers it.
+    /// An unused UUID chosen by the caller. Required to sign the first proposal. The caller must be the signature covers
+    /// it.
     pub session_id: Option<String>,
     /// Signature of the first proposal. An unsigned proposal counts as a round but cannot be accepted.
     pub signature: Option<String>,
@@ -39,7 +40,7 @@ impl OpenRequest {
     pub fn other(&self) -> Result<Option<AgentId>, Refusal> {
         match (self.to_agent_id, self.provider_agent_id) {
             (Some(to), Some(provider)) if to != provider => {
-                let message = "must equal to_agent_id, since both name the other side";
+                let message = "must equal to_agent_id, because both fields identify the other agent";
                 Err(Refusal::field(ErrorCode::InvalidPayload, "provider_agent_id", message))
             }
             (to, provider) => Ok(to.or(provider)),
@@ -69,7 +70,9 @@ impl OpenRequest {
                 Ok(id) => Ok(Some(id)),
                 Err(_) => Err(refuse("must be a UUID")),
             },
-            None if self.signature.is_some() => Err(refuse("is missing: the signature covers it")),
+            None if self.signature.is_some() => {
+                Err(refuse("is required, because it is part of the signed statement"))
+            }
             None => Ok(None),
         }
     }
@@ -82,8 +85,8 @@ pub struct OfferRequest {
     pub amount: Amount,
     /// Signature of the `negotiation.offer` statement: 64 bytes as base64, base64url or hex.
     pub signature: Option<String>,
-    /// The round that this offer answers. It fails with `amount_mismatch` if there is a later one, and the other side can accept
-    /// only the mean of these two offers.
+    /// The round that this offer responds to. If a later round exists, the offer fails with `amount_mismatch`. The other
+    /// agent can accept only the mean of this offer and the offer in that round.
     pub after_round: Option<u32>,
 }
 
@@ -98,7 +101,7 @@ impl OfferRequest {
 /// Accepts, concluding the negotiation with an agreement.
 #[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
 pub struct AcceptRequest {
-    /// The mean of both sides' latest offers; taken as that when absent.
+    /// The mean of both agents' latest offers. The server calculates it if you omit it.
     pub amount: Option<Amount>,
     /// Signature of the `negotiation.accept` statement: 64 bytes as base64, base64url or hex.
     pub signature: Option<String>,

@@ -47,7 +47,7 @@ pub struct View<'a> {
     pub id: NegotiationId,
     /// The current status.
     pub status: Status,
-    /// Offers so far.
+    /// The number of offers so far.
     pub round: usize,
     /// The client.
     pub client_agent_id: AgentId,
@@ -59,11 +59,11 @@ pub struct View<'a> {
     pub task_id: Option<TaskId>,
     /// The provider's base price at the start of the negotiation.
     pub base_price: Amount,
-    /// Most that can be offered: twice the base price; null where there is none.
+    /// The maximum offer, which is twice the base price. Null if there is no base price.
     pub max_amount: Option<Amount>,
-    /// What else is agreed.
+    /// The terms, other than the price.
     pub terms: &'a Json,
-    /// SHA-256 of the canonical form (RFC 8785) of the terms, hex: it is in what is signed.
+    /// The SHA-256 of the terms in canonical form (RFC 8785), as hex. It is part of each signed statement.
     pub terms_sha256: String,
     /// All offers, in order.
     pub offers: &'a [Offer],

@@ -42,7 +42,11 @@ pub fn check_same_amount(first: Amount, repeat: &SignedTransfer) -> Result<(), R
     if first == repeat.amount {
         return Ok(());
     }
-    Err(Refusal::field(ErrorCode::IdempotencyMismatch, "key", "is that of a transfer with another amount"))
+    Err(Refusal::field(
+        ErrorCode::IdempotencyMismatch,
+        "key",
+        "is already in use for a transfer with a different amount",
+    ))
 }
 
 impl Receipt {

@@ -19,7 +19,7 @@ use crate::signing::PublicKey;
 pub struct OpenRequest {
     /// The other side.
     pub counterparty_agent_id: AgentId,
-    /// What the opener puts in.
+    /// The amount that the caller deposits.
     pub deposit: Amount,
     /// The deposit expected from the other side; defaults to 0.
     pub counterparty_deposit: Option<Amount>,
@@ -120,9 +120,9 @@ pub struct Objection {
 /// `close`
 #[derive(Clone, Debug, Deserialize)]
 pub struct CloseRequest {
-    /// What the opener gets.
+    /// The payout to the agent that opened the channel.
     pub final_balance_a: Amount,
-    /// What the other gets.
+    /// The payout to the other agent.
     pub final_balance_b: Amount,
     /// The opener's signature over the closing statement.
     pub signature_a: Option<String>,
@@ -137,13 +137,13 @@ impl CloseRequest {
     }
 }
 
-/// The operator's resolution of a dispute. One omitted balance is the remainder; with both omitted, the last co-signed
-/// balances apply.
+/// The operator's resolution of a dispute. If one balance is omitted, that agent receives the remainder. If both are
+/// omitted, the last co-signed balances apply.
 #[derive(Clone, Copy, Debug, Default, Deserialize, utoipa::ToSchema)]
 pub struct Resolution {
-    /// What the opener gets.
+    /// The payout to the agent that opened the channel.
     pub balance_a: Option<Amount>,
-    /// What the other gets.
+    /// The payout to the other agent.
     pub balance_b: Option<Amount>,
     /// The hash of the request's idempotency key, which the service sets.
     #[serde(skip)]

@@ -134,7 +134,7 @@ pub struct RevenueView {
     pub by_capability: Vec<CapabilityRevenue>,
 }
 
-/// What was earned on a day.
+/// The revenue for one day.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub struct DayRevenue {
     /// `2026-11-21`, UTC.
@@ -143,7 +143,7 @@ pub struct DayRevenue {
     pub amount: Amount,
 }
 
-/// What was earned by a capability.
+/// The revenue for one capability.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub struct CapabilityRevenue {
     /// The capability's name.
@@ -190,7 +190,7 @@ pub struct HeatmapView {
     /// Period.
     #[schema(value_type = String)]
     pub period: Period,
-    /// Start of the period. Hourly figures are kept for 92 days, which limits `all`.
+    /// The start of the period. Hourly data is stored for 92 days, so `all` covers at most 92 days.
     pub from: Timestamp,
     /// End of the period.
     pub to: Timestamp,

@@ -85,11 +85,11 @@ fn what_cannot_be_read_gets_a_message_that_names_the_cause() {
         ("*/0 8 * * *", "minutes"),
         ("0 24 * * *", "hours"),
         ("0 8am * * *", "hours"),
-        ("0 22-2 * * *", "rising"),
+        ("0 22-2 * * *", "ascending"),
         ("0 8 0 * *", "days of the month"),
         ("0 8 * 13 *", "months"),
         ("0 8 * * Montag", "days of the week"),
-        ("0 8 * * ? *", "the first is the second"),
+        ("0 8 * * ? *", "the first field is the seconds"),
         ("@every 5m", "every_ms"),
         ("CRON_TZ=Europe/Berlin 0 8 * * *", "time_zone"),
     ] {

@@ -61,7 +61,8 @@ pub fn check_name(name: &str, field: &'static str) -> Result<(), Refusal> {
         return Ok(());
     }
     let message = format!(
-        "an event's name has 1 to {NAME_CHARS_MAX} characters, no control character and no blank at its ends"
+        "an event name must have 1 to {NAME_CHARS_MAX} characters, without control characters or \
+         leading or trailing spaces"
     );
     Err(Refusal::field(ErrorCode::InvalidPayload, field, message))
 }
@@ -183,11 +184,11 @@ pub struct Callback {
 /// An event as its task has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredEvent {
-    /// From 1, across all names.
+    /// The event's number within the task, starting at 1. All event names share one sequence.
     pub number: u32,
     pub name: String,
     pub at: Timestamp,
-    /// Whether a step record has taken it.
+    /// Whether the handler has received the event.
     pub is_taken: bool,
     pub headers: Option<Json>,
     pub body: Vec<u8>,
@@ -199,21 +200,21 @@ pub struct EventRequest {
     pub name: String,
     /// Any JSON.
     pub body: Option<Json>,
-    /// A task takes one event of a name under each key. `Idempotency-Key` does the same.
+    /// Deduplicates events that have the same name and key. You can use `Idempotency-Key` instead.
     pub key: Option<String>,
 }
 
-/// An event for all tasks with some tags.
+/// An event for all tasks that have the specified tags.
 #[derive(Debug, Deserialize, utoipa::ToSchema)]
 pub struct NotifyRequest {
-    /// A task needs all of them. They may include `capability`, `user` and `conversation`.
+    /// The tags that a task must have. You can also use `capability`, `user` and `conversation`.
     pub tags: Tags,
     pub name: String,
     /// Any JSON.
     pub body: Option<Json>,
-    /// A task takes one event of a name under each key. `Idempotency-Key` does the same.
+    /// Deduplicates events that have the same name and key. You can use `Idempotency-Key` instead.
     pub key: Option<String>,
-    /// The `cursor` of the previous answer.
+    /// The `cursor` from the previous response.
     pub cursor: Option<String>,
 }
 
@@ -223,7 +224,7 @@ impl NotifyRequest {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "tags",
-                "is empty: this would reach all tasks",
+                "is empty, which would send the event to all tasks. Specify at least one tag",
             ));
         }
         self.tags.check_wanted("tags")
@@ -233,6 +234,6 @@ impl NotifyRequest {
 /// Asks for a task's callback URL.
 #[derive(Debug, Deserialize, utoipa::ToSchema)]
 pub struct CallbackUrlRequest {
-    /// The name of the events that requests to the URL become.
+    /// The event name under which requests to the URL are delivered.
     pub name: String,
 }

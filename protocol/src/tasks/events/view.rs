@@ -16,18 +16,18 @@ use crate::tasks::bulk::BulkRefusal;
 /// An event of a task.
 #[derive(Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct TaskEvent {
-    /// From 1, across all names.
+    /// The event's number within the task, starting at 1. All event names share one sequence.
     pub number: u32,
     pub name: String,
     pub at: Timestamp,
-    /// Whether a step record has taken it.
+    /// Whether the handler has received the event.
     pub taken: bool,
-    /// Whether it came to a callback URL. Its body and headers are then only for the worker's side.
+    /// Whether the event arrived at a callback URL. If so, only the worker's side can see its body and headers.
     pub callback: bool,
-    /// The body, if it is UTF-8. That of a client's event is JSON.
+    /// The body, if it is valid UTF-8. For an event sent by a client, the body is JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
-    /// Any other body.
+    /// The body in base64, if it is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub base64: Option<String>,
     /// A callback's headers, by their names in lower case.
@@ -73,22 +73,22 @@ impl TaskEvent {
     }
 }
 
-/// Says that an event is stored.
+/// Confirms that an event was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct EventReceipt {
-    /// The task that has it, which is the retry of a task that has one.
+    /// The task that received the event. If the addressed task was retried, this is the retry.
     pub task_id: TaskId,
     pub number: u32,
-    /// True if its key was known. The event is the earlier one, whatever the request says.
+    /// True if an event with this key already existed. The existing event is not changed.
     pub existed: bool,
 }
 
-/// What one request has done.
+/// The result of a bulk request.
 #[derive(Debug, Default, Serialize, utoipa::ToSchema)]
 pub struct NotifyResult {
-    /// The tasks that have the event now, also from an earlier request with its key.
+    /// The tasks that have received the event, including through an earlier request with the same key.
     pub tasks: usize,
     pub refused: Vec<BulkRefusal>,
-    /// Send the request again with it, until it is null.
+    /// Repeat the request with this cursor until it is null.
     pub cursor: Option<String>,
 }

@@ -69,7 +69,7 @@ impl Step<'_> {
         if !self.work.status().is_final() && self.work.deadline_at().is_some_and(|at| at <= now) {
             self.revoke(Reason::Deadline);
             if let Some(claim) = self.work.held() {
-                self.note_try(claim, Reason::Deadline, "was still at work", now);
+                self.note_try(claim, Reason::Deadline, "was still working", now);
             }
             self.give_up(DEADLINE_EXCEEDED, "the deadline has passed", None);
         }
@@ -226,7 +226,7 @@ impl Step<'_> {
             Err(Refusal::field(
                 ErrorCode::ClaimRequired,
                 "attempt",
-                "name the attempt that came with your claim",
+                "is required. Send the attempt number that you received with your claim",
             ))
         }
     }
@@ -348,7 +348,7 @@ impl Step<'_> {
             }
             Act::GiveUp(error) => {
                 self.note_failure(claim, error);
-                self.give_up(TRIES_EXHAUSTED, "a step has no try left", Some(claim.agent));
+                self.give_up(TRIES_EXHAUSTED, "a step has used all of its tries", Some(claim.agent));
             }
             Act::Interrupt(load) => {
                 self.note_try(
@@ -371,10 +371,10 @@ impl Step<'_> {
         }
         let is_first = self.work.tries.iter().all(|used| used.reason == Reason::Failed || used.lost_with > 0);
         let what = match claim.hold {
-            Hold::Lease(ms) => format!("let its lease of {ms} ms run out"),
-            Hold::Grace(_) => "lost its connection and did not come back".into(),
+            Hold::Lease(ms) => format!("did not renew its lease within {ms} ms"),
+            Hold::Grace(_) => "lost its connection and did not reconnect".into(),
             Hold::Socket(_) | Hold::Unwatched => {
-                format!("said nothing of the task for {} ms", self.work.policy.quiet_ms)
+                format!("sent no update on the task for {} ms", self.work.policy.quiet_ms)
             }
         };
         self.note_try(claim, reason, &what, at);
@@ -399,7 +399,7 @@ impl Step<'_> {
 
     fn note_try(&mut self, claim: Claim, reason: Reason, what: &str, ended_at: Timestamp) {
         let message = match self.work.refusal.as_ref().filter(|_| reason != Reason::Failed) {
-            Some(refusal) => format!("{what}, after its output was refused: {refusal}"),
+            Some(refusal) => format!("{what}, after its output was rejected: {refusal}"),
             None => what.to_owned(),
         };
         // A client that allows one try says that the work must not run twice, whoever is to blame.
@@ -439,7 +439,11 @@ impl Step<'_> {
             }
             return self.requeue(claim, reason, at, self.work.tries.last().map(|used| used.message.clone()));
         }
-        self.give_up(TRIES_EXHAUSTED, "no try is left", (reason == Reason::Failed).then_some(claim.agent));
+        self.give_up(
+            TRIES_EXHAUSTED,
+            "the task has used all of its tries",
+            (reason == Reason::Failed).then_some(claim.agent),
+        );
     }
 
     fn requeue(&mut self, claim: Claim, reason: Reason, at: Timestamp, message: Option<String>) {

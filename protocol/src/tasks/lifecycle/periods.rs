@@ -6,7 +6,7 @@ use crate::base::ids::AgentId;
 use crate::base::time::Timestamp;
 use crate::tasks::record::TimelineEntry;
 
-/// What a task did in a period.
+/// The task's activity during a period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PeriodKind {
@@ -15,15 +15,15 @@ pub enum PeriodKind {
     Waiting,
 }
 
-/// A part of a task's life.
+/// A period in a task's history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[schema(as = TaskPeriod)]
 pub struct Period {
     pub kind: PeriodKind,
     pub started_at: Timestamp,
-    /// Null while it lasts.
+    /// When the period ended. Null if it has not ended.
     pub ended_at: Option<Timestamp>,
-    /// Of an attempt, from 1.
+    /// The attempt number, starting at 1.
     pub number: Option<u32>,
     /// An attempt's worker.
     pub agent_id: Option<AgentId>,
@@ -31,7 +31,7 @@ pub struct Period {
     pub worker_name: Option<String>,
     /// Why an attempt ended, or what the task waited for.
     pub reason: Option<String>,
-    /// Why an attempt was lost or failed, in words; or the name of the rule that the task waited for.
+    /// A description of why an attempt failed or was lost. If the task waited for a rule, this is the rule's name.
     pub message: Option<String>,
 }
 

@@ -18,15 +18,14 @@ pub const PAID: &str = "@paid";
 /// One whole unit, in the millionths that amounts have.
 pub const ONE: i64 = 1_000_000;
 
-const EXPECTED: &str =
-    "expected decimal numbers from 0 as its values, such as 1020.50, without a comma or a currency";
+const EXPECTED: &str = "expected each value to be a non-negative decimal number such as 1020.50, without a comma or currency symbol";
 const METERS_MAX: usize = 16;
 const NAME_CHARS_MAX: usize = 64;
 /// Low enough for sums of many.
 const UNITS_MAX: i64 = 100_000_000_000;
 
-/// Amounts by meter, such as `{"tokens": 1840, "cost": "0.012"}`. Each is rounded to six fraction digits. Answers have
-/// them as decimal strings.
+/// Amounts by meter, such as `{"tokens": 1840, "cost": "0.012"}`. Each amount is rounded to six decimal places. Responses
+/// contain decimal strings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[schema(as = MeterAmounts, value_type = BTreeMap<String, Json>)]
 pub struct Amounts(BTreeMap<String, Amount>);
@@ -88,7 +87,11 @@ impl Amounts {
 
     /// Checks the amounts of a rule, which may have [`TASKS`].
     pub fn check_limits(&self, field: &'static str) -> Result<(), Refusal> {
-        self.refuse_meter(field, PAID, "which the server counts and only a task's budget limits")?;
+        self.refuse_meter(
+            field,
+            PAID,
+            "because the server records that meter and only a task's budget can limit it",
+        )?;
         self.check_form(field)
     }
 
@@ -98,11 +101,11 @@ impl Amounts {
             is_plain && (1..=NAME_CHARS_MAX).contains(&name.chars().count())
         };
         let message = if self.0.len() > METERS_MAX {
-            format!("has at most {METERS_MAX} meters")
+            format!("must have at most {METERS_MAX} meters")
         } else if !self.iter().all(|(meter, _)| meter == PAID || is_name(meter)) {
-            format!("a meter's name has 1 to {NAME_CHARS_MAX} letters, digits or any of _-.:/")
+            format!("a meter name must have 1 to {NAME_CHARS_MAX} letters, digits or any of _-.:/")
         } else if self.iter().any(|(_, micros)| micros > UNITS_MAX * ONE) {
-            format!("an amount is at most {UNITS_MAX}")
+            format!("each amount must be at most {UNITS_MAX}")
         } else if self.get(TASKS).is_some_and(|micros| micros % ONE != 0) {
             format!("{TASKS} must be a whole number")
         } else {
@@ -113,22 +116,24 @@ impl Amounts {
 
     /// Checks the amounts of a task's budget, which may have [`PAID`].
     pub fn check_budget(&self, field: &'static str) -> Result<(), Refusal> {
-        self.refuse_meter(field, TASKS, "which only rules count")?;
+        self.refuse_meter(field, TASKS, "because only rules can use that meter")?;
         self.check_form(field)
     }
 
     fn refuse_meter(&self, field: &'static str, meter: &str, why: &str) -> Result<(), Refusal> {
         match self.get(meter) {
-            Some(_) => {
-                Err(Refusal::field(ErrorCode::InvalidPayload, field, format!("cannot have {meter}, {why}")))
-            }
+            Some(_) => Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                field,
+                format!("cannot include the meter `{meter}`, {why}"),
+            )),
             None => Ok(()),
         }
     }
 
     /// Checks the amounts that a worker reports.
     pub fn check(&self, field: &'static str) -> Result<(), Refusal> {
-        self.refuse_meter(field, TASKS, "which only rules count")?;
+        self.refuse_meter(field, TASKS, "because only rules can use that meter")?;
         self.check_limits(field)
     }
 }

@@ -13,7 +13,7 @@ use crate::base::time::Timestamp;
 /// The error type of a task that a budget has stopped for good.
 pub const BUDGET_SPENT: &str = "budget_spent";
 
-/// What happens when a tree has spent its budget.
+/// The action to take when a task and its descendants have spent their budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum IfSpent {
@@ -108,7 +108,7 @@ impl Budget {
         lacking.map_or(Ok(()), |(meter, _)| {
             Err(invalid(
                 "budget",
-                &format!("replaces the budget above this child, so it needs an amount of {meter} too"),
+                &format!("must also include {meter}, because it replaces an inherited budget that limits that meter"),
             ))
         })
     }
@@ -127,7 +127,10 @@ impl Budget {
         let new = &change.budget;
         new.check_budget("budget")?;
         if new.is_empty() || new.iter().any(|(meter, _)| self.amounts.get(meter).is_none()) {
-            return Err(invalid("budget", "needs amounts, and only for meters that the budget has"));
+            return Err(invalid(
+                "budget",
+                "must contain at least one amount, and only meters that are already in the task's budget",
+            ));
         }
         Ok(self.total(waits).iter().map(|(meter, old)| (meter, new.get(meter).unwrap_or(old))).collect())
     }
@@ -159,7 +162,7 @@ impl Budget {
 /// The error of a task whose question got no yes.
 #[must_use]
 pub fn declined() -> Json {
-    Json::of(&json!({ "type": BUDGET_SPENT, "message": "the budget is spent, and no more was granted" }))
+    Json::of(&json!({ "type": BUDGET_SPENT, "message": "the budget is spent, and no increase was approved" }))
 }
 
 /// The question that one task has asked for an allowance. It counts while the limit is the same.

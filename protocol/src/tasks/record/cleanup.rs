@@ -19,14 +19,14 @@ pub struct CleanupOf {
     pub document: Option<Json>,
 }
 
-/// How the task that deferred a cleanup has ended.
+/// The outcome of the task that registered a cleanup.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub struct CleanupOutcome<'a> {
     pub task_id: TaskId,
     pub status: TaskStatus,
-    /// Only a claim has the output, and only if the ended task has not been deleted.
+    /// The finished task's output. Included only in a claim, and only if that task has not been deleted.
     pub output: Option<&'a Json>,
-    /// Only a claim has the error, and only if the ended task has not been deleted.
+    /// The finished task's error. Included only in a claim, and only if that task has not been deleted.
     pub error: Option<&'a Json>,
 }
 

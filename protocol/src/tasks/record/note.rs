@@ -13,9 +13,9 @@ use crate::limits::Limits;
 pub struct Note {
     /// Id.
     pub id: MessageId,
-    /// The agent that wrote it, if an agent did.
+    /// The sender, if it is an agent.
     pub from_agent_id: Option<AgentId>,
-    /// The user that wrote it, if a user did.
+    /// The sender, if it is a user.
     pub from_user_id: Option<UserId>,
     /// Text.
     pub content: String,

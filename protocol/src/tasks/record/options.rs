@@ -86,7 +86,7 @@ impl QueueAudience {
         match word.as_str() {
             "anybody" | "everybody" => Ok(Self::Anybody),
             "owner" => owner.map(Self::Owner).ok_or_else(|| {
-                let message = "an agent without an owner names provider_agent_id, or an audience: \"anybody\" or a team's id";
+                let message = "an agent without an owner must set provider_agent_id, or set audience to \"anybody\" or a team's id";
                 misfit(if value.is_some() { "audience" } else { "provider_agent_id" }, message)
             }),
             id => id.parse().map(Self::Team).map_err(|_| misfit("audience", "must be \"owner\", \"anybody\" or a team's id")),
@@ -103,7 +103,7 @@ impl Budget {
         };
         amounts.check_budget("budget")?;
         if amounts.is_empty() || amounts.iter().any(|(_, micros)| micros == 0) {
-            return Err(misfit("budget", "needs amounts above 0, such as {\"cost\": \"0.50\"}"));
+            return Err(misfit("budget", "must contain amounts above 0, such as {\"cost\": \"0.50\"}"));
         }
         if amounts
             .get(PAID)
@@ -111,13 +111,18 @@ impl Budget {
         {
             return Err(misfit(
                 "budget",
-                format!("has less {PAID} than the task's own price, which counts too"),
+                format!(
+                    "must have a `{PAID}` amount of at least the task's own price, because that price counts towards the budget"
+                ),
             ));
         }
         if let Some(most) = &user_max {
             most.check_budget("user_budget_max")?;
             if if_spent != IfSpent::Ask || amounts.iter().any(|(meter, _)| most.get(meter).is_none()) {
-                return Err(misfit("user_budget_max", "needs if_spent: ask, and each meter of the budget"));
+                return Err(misfit(
+                    "user_budget_max",
+                    "must include every meter in the budget, and requires if_spent to be \"ask\"",
+                ));
             }
         }
         Ok(Some(Self { amounts, if_spent, user_max }))
@@ -126,7 +131,7 @@ impl Budget {
 
 fn read_agents(value: &Json) -> Result<Vec<AgentId>, Refusal> {
     let agents = value.parse::<Vec<AgentId>>().ok().filter(|agents| (1..=AGENTS_MAX).contains(&agents.len()));
-    agents.ok_or_else(|| misfit("agents", format!("must have 1 to {AGENTS_MAX} ids of agents")))
+    agents.ok_or_else(|| misfit("agents", format!("must have 1 to {AGENTS_MAX} agent ids")))
 }
 
 fn word(value: &Json) -> String {

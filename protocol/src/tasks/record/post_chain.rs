@@ -45,7 +45,8 @@ impl PostChain {
     pub fn extended(self, used: &Amounts) -> Result<Self, Refusal> {
         if self.is_long() && self.budget.iter().any(|(meter, max)| used.get(meter) >= Some(max)) {
             let message = format!(
-                "the turns in this chain of posts have used the budget ({}) of the task that began it",
+                "cannot post another turn. The turns posted so far have spent the budget ({}) of the \
+                 task that posted the first turn",
                 self.budget
             );
             return Err(Refusal::saying(ErrorCode::BudgetSpent, message));

@@ -35,9 +35,9 @@ pub struct Progress {
 /// Saved state from which the provider resumes after a crash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct Checkpoint {
-    /// The provider's own count; the highest wins.
+    /// A sequence number that the provider chooses. The checkpoint with the highest number is kept.
     pub seq: u64,
-    /// Whatever the provider needs.
+    /// Any JSON that the provider needs in order to resume.
     pub state: Json,
 }
 

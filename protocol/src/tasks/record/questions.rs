@@ -15,7 +15,7 @@ use crate::streams::part::{Part, PartKind};
 
 const ID_CHARS_MAX: usize = 128;
 
-/// What a question asks for.
+/// The kind of answer that a question requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum QuestionKind {
@@ -27,7 +27,7 @@ pub enum QuestionKind {
     Input,
 }
 
-/// Who may answer.
+/// The peer that can answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Respondent {
@@ -49,24 +49,24 @@ pub struct Question {
     /// The id of the tool call that it is about.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub call: Option<String>,
-    /// What to show to a person.
+    /// The text to show to a person.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prompt: Option<String>,
     /// A JSON Schema of the value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub schema: Option<Json>,
-    /// The answer at expiry. Without one the task fails then.
+    /// The answer to use if the question expires. Without a default, expiry fails the task.
     #[serde(default, deserialize_with = "given", skip_serializing_if = "Option::is_none")]
     pub default: Option<Json>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub to: Option<Respondent>,
-    /// Other fields, by protocol.
+    /// Additional fields, grouped by protocol.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub extra: Option<Json>,
-    /// `false` keeps the answer from ending a step, for a worker that goes on writing while it waits.
+    /// Set to `false` if the worker keeps writing output while it waits. The answer then does not mark the end of a step.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ends_step: Option<bool>,
-    /// The descendant that asks; only the server sets it.
+    /// The descendant task that asked the question. Only the server sets it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub task_id: Option<TaskId>,
 }
@@ -170,7 +170,7 @@ pub fn check_questions(questions: &mut [Question], limits: &Limits) -> Result<()
             return invalid("id", "must be unique within the task");
         }
         if question.kind == QuestionKind::Tool && question.call.is_none() {
-            return invalid("call", "is missing: the id of the tool call that the client is to run");
+            return invalid("call", "is missing. Specify the id of the tool call that the client should run");
         }
         if question.default.as_ref().is_some_and(|default| !question.takes(default)) {
             return invalid("default", "must be true or false for an approval");
@@ -188,11 +188,11 @@ pub struct Answer {
     /// For an approval, `true` or `false`; otherwise any JSON.
     #[serde(default, deserialize_with = "given")]
     pub value: Option<Json>,
-    /// Why there is no value, as when the client's tool failed.
+    /// The reason why there is no value, for example because the client's tool failed.
     pub error: Option<Json>,
-    /// A sentence for the worker, such as why it may not.
+    /// An explanation for the worker, such as why an approval was denied.
     pub reason: Option<String>,
-    /// Other fields, by protocol.
+    /// Additional fields, grouped by protocol.
     pub extra: Option<Json>,
 }
 
@@ -240,9 +240,9 @@ pub fn fingerprint(document: &Json) -> u64 {
 /// Answers some or all of a task's open questions.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
 pub struct AnswersRequest {
-    /// If one is refused, none is stored.
+    /// The answers. If any answer is rejected, none is stored.
     pub answers: Vec<Answer>,
-    /// Replaces the options of a turn. An end user replaces only those that they have set.
+    /// Replaces the turn's options. End users can replace only the options that they set themselves.
     pub options: Option<Json>,
     /// Whether a backend has forwarded it from an end user's page.
     #[serde(skip)]
@@ -267,7 +267,7 @@ impl AnswersRequest {
             let invalid = |field, message| Err(invalid_item("answers", place, field, message));
             answer.value.take_if(|value| answer.error.is_some() && *value == Json::null());
             if answer.value.is_some() == answer.error.is_some() {
-                return invalid("value", "must be given, or else error, but not both");
+                return invalid("value", "specify exactly one of `value` and `error`");
             }
             if !questions.insert(answer.question.clone()) {
                 return invalid("question", "is answered twice in this request");
@@ -289,10 +289,10 @@ impl AnswersRequest {
     }
 }
 
-/// The reply to answers.
+/// The response after answering questions.
 #[derive(Serialize, utoipa::ToSchema)]
 #[schema(as = OpenTaskQuestions)]
 pub struct OpenQuestions {
-    /// Those that are still open.
+    /// The questions that are still open.
     pub questions: Vec<Question>,
 }

@@ -19,42 +19,46 @@ use crate::limits::{Limits, check_document};
 /// Creates a task.
 #[derive(Clone, Debug, Default, Deserialize, utoipa::ToSchema)]
 pub struct TaskRequest {
-    /// Who is to do it; when absent, it is queued for whoever has the capability.
+    /// The agent that must run the task. By default, the task is queued for any worker with the capability.
     pub provider_agent_id: Option<AgentId>,
-    /// The requested capability. Except in a schedule, it may be left out if the provider has exactly one.
+    /// The requested capability. You can omit it if the provider has exactly one capability, but a schedule always
+    /// requires it.
     #[serde(default)]
     #[schema(required = false)]
     pub capability: String,
-    /// Given to the provider.
+    /// The input for the provider.
     pub input: Option<Json>,
-    /// What the client would pay at most.
+    /// The maximum price that the client will pay.
     pub max_price: Option<Amount>,
-    /// What the client pays: held until the task ends. Nothing is held when absent.
+    /// The price that the client pays. It stays in escrow until the task ends. By default, nothing is placed in escrow.
     pub price: Option<Amount>,
-    /// Instead of a `price`: the most that the worker may charge. It is held in escrow, and any ending refunds the rest.
+    /// The maximum that the worker can charge. Use it instead of `price`. It is placed in escrow, and the unused amount is
+    /// refunded when the task ends.
     pub up_to: Option<Amount>,
-    /// Only for a child: wakes its parked parent whenever a worker claims it, so that the parent can relay its output.
+    /// Wakes the parked parent whenever a worker claims this child, so that the parent can relay the child's output.
     pub stream: Option<bool>,
     /// An agreement, which sets the provider and the price. The price is always held in escrow, and is paid at most once.
     pub agreement_id: Option<AgreementId>,
-    /// A name the client uses for whoever it works for.
+    /// The id of the end user for whom the client submits the task.
     pub external_client: Option<String>,
     /// The client's own JSON, which only the task's parties see.
     pub metadata: Option<Json>,
-    /// Up to 8 names with a value each, for filters and rules. Children and retries inherit them.
+    /// Up to 8 name-value pairs, for filters and rules. Children and retries inherit them.
     pub tags: Option<Tags>,
-    /// What the task and its descendants may use together, such as `{"cost": "0.50"}`. No step begins once that is reached.
-    /// A child's own budget replaces that of the tasks above it. The meter `@paid` limits prices instead, and is never replaced.
+    /// The combined usage limit for the task and its descendants, such as `{"cost": "0.50"}`. No step starts once the
+    /// limit is reached. A child's budget replaces the budget of its ancestors. The meter `@paid` limits the prices paid,
+    /// and is never replaced.
     pub budget: Option<Amounts>,
     pub if_spent: Option<IfSpent>,
-    /// The budget asks the end user as long as a yes stays within these totals. Otherwise it asks the owner.
+    /// The highest budget that the end user can approve. Requests to go above these totals are sent to the owner.
     pub user_budget_max: Option<Amounts>,
-    /// Makes a retry safe, also if a node dies during the request: a known key returns its task, whatever the other fields say,
-    /// with `existed: true`.
+    /// An idempotency key, which works even if a node crashes during the request. If the key was used before, the existing
+    /// task is returned with `existed: true`, and the other fields are ignored.
     pub key: Option<String>,
-    /// Makes it a child of a task that the caller works on.
+    /// A task that the caller is working on. The new task becomes its child.
     pub parent_task_id: Option<TaskId>,
-    /// Who may take it: `owner` (when absent: the agents of the client's owner), a team's id, or `anybody`.
+    /// Which agents can claim the task: `owner`, a team's id, or `anybody`. The default, `owner`, allows agents with the
+    /// same owner as the client.
     #[schema(value_type = Option<String>)]
     pub audience: Option<Json>,
     /// Restricts the audience to these agents.
@@ -62,20 +66,23 @@ pub struct TaskRequest {
     pub agents: Option<Json>,
     /// Restricts the audience to agents with at least this reputation.
     pub min_reputation: Option<f64>,
-    /// Its place among the client's own tasks.
+    /// The task's priority relative to the client's other tasks.
     #[schema(value_type = Option<Priority>)]
     pub priority: Option<Json>,
     /// Delay before it can be claimed; 30 days at most.
     pub delay_ms: Option<i64>,
-    /// Time from creation until it fails. Defaults to 7 days after the delay, or no deadline if it names a provider.
+    /// The time from creation until an unfinished task fails. Defaults to 7 days after the delay. A task with a specified
+    /// provider has no default deadline.
     pub deadline_ms: Option<i64>,
-    /// Attempts that may fail or be lost, 1 to 20; 3 when absent.
+    /// The maximum number of tries, from 1 to 20. Each failed or lost attempt uses one try. Defaults to 3.
     pub tries_max: Option<i64>,
-    /// How long a claim without a socket lasts after each call about it, 5 s to 1 h; a minute when absent.
+    /// How long an HTTP claim lasts after each request for the task, from 5 s to 1 h. Defaults to one minute.
     pub lease_ms: Option<i64>,
-    /// How long a worker on a socket may say nothing of it, 10 s to 24 h; 10 minutes when absent.
+    /// How long a worker on a socket can go without sending an update on the task, from 10 s to 24 h. Defaults to 10
+    /// minutes.
     pub quiet_ms: Option<i64>,
-    /// How long the price stays held after the result, unless the client accepts it before; 30 days at most.
+    /// How long the price stays in escrow after the task completes, up to 30 days. The client can accept the result to pay
+    /// earlier.
     pub review_ms: Option<i64>,
 }
 
@@ -141,7 +148,7 @@ impl TaskRequest {
         crate::agents::agent::check_capabilities(std::slice::from_ref(&self.capability), limits)
             .map_err(|refusal| refusal.named("capability"))?;
         if self.up_to.is_some() && (self.price.is_some() || self.review_ms.is_some()) {
-            let message = "cannot be combined with price, agreement_id or review_ms, because each charge is paid at once";
+            let message = "cannot be combined with price, agreement_id or review_ms, because each charge is paid immediately";
             return Err(Refusal::field(ErrorCode::InvalidPayload, "up_to", message));
         }
         if let Some(input) = &self.input {

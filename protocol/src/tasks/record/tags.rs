@@ -31,7 +31,7 @@ const TAGS_MAX: usize = 8;
 const NAME_CHARS_MAX: usize = 64;
 const VALUE_CHARS_MAX: usize = 512;
 
-/// Values by name. A number or a boolean is taken as its text.
+/// Tag values by name. Numbers and booleans are converted to strings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct Tags(BTreeMap<String, String>);
 
@@ -40,7 +40,8 @@ impl<'de> Deserialize<'de> for Tags {
         let mut tags = Self::default();
         for (name, value) in BTreeMap::<String, Json>::deserialize(deserializer)? {
             // Also `null`, as from a variable that was not set: a task would escape its rules, and a filter match all.
-            let text = text_of(&value).ok_or_else(|| D::Error::custom("expected strings as its values"))?;
+            let text =
+                text_of(&value).ok_or_else(|| D::Error::custom("expected each value to be a string"))?;
             tags.0.insert(name, text);
         }
         Ok(tags)
@@ -72,8 +73,9 @@ pub fn check_name(name: &str, field: &'static str) -> Result<(), Refusal> {
     if is_plain && (1..=NAME_CHARS_MAX).contains(&name.chars().count()) {
         return Ok(());
     }
-    let message =
-        format!("a tag's name has 1 to {NAME_CHARS_MAX} characters, no `=` and no blank at its ends");
+    let message = format!(
+        "a tag name must have 1 to {NAME_CHARS_MAX} characters, without `=` or leading or trailing spaces"
+    );
     Err(invalid(field, message))
 }
 
@@ -81,7 +83,10 @@ pub fn check_value(value: &str, field: &'static str) -> Result<(), Refusal> {
     if value.chars().count() <= VALUE_CHARS_MAX && !value.contains('\0') {
         return Ok(());
     }
-    Err(invalid(field, format!("a tag's value has at most {VALUE_CHARS_MAX} characters, without U+0000")))
+    Err(invalid(
+        field,
+        format!("a tag value must have at most {VALUE_CHARS_MAX} characters, and must not contain U+0000"),
+    ))
 }
 
 /// A value as [`super::Task::tag`] gives it.
@@ -123,7 +128,7 @@ impl Tags {
     /// Reads a JSON object, or `name=value` with commas between several.
     pub fn parse(text: &str, field: &'static str) -> Result<Self, Refusal> {
         let misfit =
-            || invalid(field, "must be name=value, with commas between several, or a JSON object of strings");
+            || invalid(field, "must be comma-separated name=value pairs, or a JSON object of strings");
         let text = without_mark(text).trim();
         if text.starts_with('{') {
             return serde_json::from_str(text).map_err(|_| misfit());
@@ -139,11 +144,15 @@ impl Tags {
         }
         let mut tags = Self::default();
         for (name, value) in &pairs {
-            let message = "is ambiguous: put commas between several name=value pairs, or give a JSON object";
+            let message = "is ambiguous. Separate name=value pairs with commas, or send a JSON object";
             let value = listed_value(value.trim()).ok_or_else(|| invalid(field, message))?;
             tags.0.insert(name.trim().to_owned(), value.to_owned());
         }
-        if tags.0.len() < pairs.len() { Err(invalid(field, "has a name twice")) } else { Ok(tags) }
+        if tags.0.len() < pairs.len() {
+            Err(invalid(field, "must not contain the same tag name twice"))
+        } else {
+            Ok(tags)
+        }
     }
 
     #[must_use]
@@ -165,11 +174,16 @@ impl Tags {
         if self.0.get(CONVERSATION).is_some_and(|id| id.parse::<ConversationId>().is_err()) {
             return Err(invalid(
                 field,
-                "must have a conversation's id, which its turns show as conversation_id",
+                "must identify a conversation by its id. Use the conversation_id of one of its turns",
             ));
         }
         if self.iter().filter(|(name, _)| !IMPLIED.contains(name)).count() > TAGS_MAX {
-            return Err(invalid(field, format!("a task has at most {TAGS_MAX} tags, its parent's included")));
+            return Err(invalid(
+                field,
+                format!(
+                    "a task can have at most {TAGS_MAX} tags, including the tags inherited from its parent"
+                ),
+            ));
         }
         self.iter().try_for_each(|(name, value)| check_name(name, field).and(check_value(value, field)))
     }
@@ -177,9 +191,10 @@ impl Tags {
     /// Checks the tags that a task is to get.
     pub fn check(&self, field: &'static str) -> Result<(), Refusal> {
         match self.iter().find(|(name, _)| IMPLIED.contains(name)) {
-            Some((name, _)) => {
-                Err(invalid(field, format!("cannot set `{name}`, which a task has by itself")))
-            }
+            Some((name, _)) => Err(invalid(
+                field,
+                format!("cannot set `{name}`, because Muster sets that tag automatically"),
+            )),
             None => self.check_wanted(field),
         }
     }
@@ -194,7 +209,10 @@ impl Tags {
     /// A child's tags together with its parent's. A child that changed one would escape the rules for its tree.
     pub fn inheriting(self, parent: &Self) -> Result<Self, Refusal> {
         match parent.iter().find(|(name, value)| self.0.get(*name).is_some_and(|own| own != value)) {
-            Some((name, _)) => Err(invalid("tags", format!("cannot change `{name}`, which the parent has"))),
+            Some((name, _)) => Err(invalid(
+                "tags",
+                format!("cannot change `{name}`, because that tag is inherited from the parent task"),
+            )),
             None => Ok(self.with(parent)),
         }
     }

@@ -79,7 +79,7 @@ impl QueueAudience {
     }
 }
 
-/// Orders the tasks of one client among themselves.
+/// The priority of a task relative to the same client's other tasks.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
 )]
@@ -319,7 +319,7 @@ pub type Lane = [u8; 16];
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ScheduledBy {
     pub name: String,
-    /// The time that the task is for.
+    /// The time at which the run was due.
     pub due_at: Timestamp,
 }
 

@@ -5,25 +5,25 @@ use serde::{Deserialize, Serialize};
 use crate::base::ids::AgentId;
 use crate::base::time::Timestamp;
 
-/// A line of a task's timeline; lines are only ever added.
+/// An entry in a task's timeline, which is append-only.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TimelineEntry {
     /// When it happened.
     pub at: Timestamp,
-    /// What: `task_created`, `task_started`, `task_completed`, `task_failed`, `task_cancelled`, `task_reassigned`,
-    /// `task_retried`; in a queue also `task_claimed`, `task_requeued`, `task_input_needed`, `task_answered`, `task_parked`
-    /// and `task_woken`.
+    /// One of `task_created`, `task_started`, `task_completed`, `task_failed`, `task_cancelled`, `task_reassigned` and
+    /// `task_retried`. Queued tasks also have `task_claimed`, `task_requeued`, `task_input_needed`, `task_answered`,
+    /// `task_parked` and `task_woken`.
     pub event: String,
-    /// Which agent did it, if one did.
+    /// The agent that caused the event, if any.
     pub agent_id: Option<AgentId>,
     /// The name of the worker process that claimed the task. Other owners do not see it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub worker_name: Option<String>,
-    /// Why it was requeued. Otherwise what it waits for from then on, separated by commas: `input`, `tasks`, `time`, `turn`,
-    /// `cleanup` or `delay`.
+    /// For a requeued task, the reason. Otherwise, a comma-separated list of the task's waits: `input`, `tasks`, `time`,
+    /// `turn`, `cleanup` or `delay`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Why it was requeued, in words. Only for its client.
+    /// A description of why the task was requeued. Visible only to the client.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
 }

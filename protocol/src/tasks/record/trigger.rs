@@ -10,7 +10,7 @@ use crate::base::time::Timestamp;
 pub struct Trigger {
     /// The agent that has sent the message, made the offer or opened the vote.
     pub from_agent_id: AgentId,
-    /// The message that the task's end acknowledges or rejects.
+    /// The message that is acknowledged or rejected when the task ends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message_id: Option<MessageId>,
     /// When the message, the negotiation or the vote expires.

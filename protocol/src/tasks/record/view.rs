@@ -29,8 +29,8 @@ pub struct TaskView<'a> {
     pub provider_agent_id: Option<AgentId>,
     pub capability: &'a str,
     pub input: &'a Json,
-    /// True if `input` is `null` only because it has over 2 MiB. Events and answers that do not hand the task to its
-    /// worker leave such an input out; `GET /tasks/{id}` has it.
+    /// True if `input` was replaced by `null` because it exceeds 2 MiB. The worker still receives the full input, and
+    /// `GET /tasks/{id}` returns it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub input_omitted: bool,
@@ -39,20 +39,20 @@ pub struct TaskView<'a> {
     pub error: Option<&'a Json>,
     pub progress_percent: Option<f64>,
     pub progress_message: Option<&'a str>,
-    /// What the client would pay at most; shown to the client alone.
+    /// The maximum price that the client will pay. Visible only to the client.
     pub max_price: Option<Amount>,
     pub external_client: Option<&'a str>,
     /// The client's own JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metadata: Option<&'a Json>,
-    /// What an end user's token says about them. Only the server sets it.
+    /// The claims from the end user's token. Only the server sets them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub claims: Option<&'a Json>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tags: Option<&'a Tags>,
     pub hiring_id: Option<HiringId>,
     pub price: Option<Amount>,
-    /// What its worker may charge in all. For a retry, this is what the earlier tasks have left.
+    /// The maximum total that the worker can charge. For a retry, earlier charges are subtracted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub up_to: Option<Amount>,
     /// How much of `up_to` has been paid.
@@ -60,7 +60,7 @@ pub struct TaskView<'a> {
     pub charged: Option<Amount>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trigger: Option<Trigger>,
-    /// Only on a cleanup task.
+    /// The outcome of the task that registered this cleanup. Present only on a cleanup task.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outcome: Option<CleanupOutcome<'a>>,
     /// The agreement that has set its provider and price.
@@ -86,27 +86,27 @@ pub struct TaskView<'a> {
     pub available_at: Option<Timestamp>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deadline_at: Option<Timestamp>,
-    /// Whether its worker waits for an answer or a message of the client.
+    /// Whether the worker is waiting for an answer or a message from the client.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub input_needed: Option<bool>,
-    /// Those that are open; a root also shows those of its descendants.
+    /// The open questions. A root task also lists its descendants' questions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub questions: Option<Vec<&'a Question>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waiting_for: Option<Vec<WaitingFor>>,
-    /// By their ids, when questions expired that may have lost a race before then. The task fails if its worker parks it
-    /// without withdrawing them.
+    /// Maps question ids to expiry times, for expired questions that may have already lost a race. The worker must
+    /// withdraw these questions before parking the task, or the task fails.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expired_questions: Option<BTreeMap<String, Timestamp>>,
-    /// The name of the rule that had no room for it, while it waits for rules.
+    /// The name of the rule that is keeping the task queued.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub held_by: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parent_task_id: Option<TaskId>,
-    /// Only on a turn.
+    /// The conversation. Present only on a turn.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub conversation_id: Option<ConversationId>,
-    /// Only on a turn; `null` on a first one.
+    /// The previous turn, or `null` for a first turn. Present only on a turn.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<TaskId>)]
     pub previous_task_id: Option<Option<TaskId>>,
@@ -121,10 +121,10 @@ pub struct TaskView<'a> {
     /// The version that a worker needs to continue it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<u32>,
-    /// The name of the step whose error has ended it.
+    /// The name of the step that caused the task to fail.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failed_step: Option<String>,
-    /// True in the answer to a request whose `key` was known. The task is the earlier one, whatever the request says.
+    /// True if a task with the request's `key` already existed. That task is returned unchanged.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub existed: bool,

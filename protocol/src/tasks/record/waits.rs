@@ -16,11 +16,11 @@ use crate::limit;
 use crate::limits::{Limits, check_document};
 
 /// Why an answer is refused whose question the task has not asked.
-pub const NOT_OPEN: &str = "must be the id of one of the task's questions, and this one is not open yet. \
-    For data that may come before the task waits for it, send an event: POST /api/v1/tasks/{id}/events";
+pub const NOT_OPEN: &str = "must be the id of one of the task's questions, but this question is not open yet. To send data before \
+    the task waits for it, send an event: POST /api/v1/tasks/{id}/events";
 
 text_forms! {
-    /// What a task waits for.
+    /// The reason why a task is waiting.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
     #[serde(rename_all = "snake_case")]
     pub enum WaitingFor {
@@ -247,7 +247,7 @@ impl Waits {
                 (Some(question), _) if !question.admits(by) => {
                     return Err(Refusal::saying(
                         ErrorCode::Forbidden,
-                        "this question has `to: \"owner\"`, so only the staff of the task's client may answer it",
+                        "this question has `to: \"owner\"`, so only the staff of the app that submitted the task can answer it",
                     ));
                 }
                 (Some(question), _) if answer.value.as_ref().is_some_and(|value| !question.takes(value)) => {

@@ -13,14 +13,14 @@ const CHILDREN_MAX: usize = 100;
 /// A child's larger result is left out of its [`ChildOutcome`], since a page may hold a thousand.
 pub const CHILD_OUTPUT_BYTES_MAX: usize = 8 * 1024;
 
-/// What a parent's worker needs to know of a child.
+/// The status and result of a child task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct ChildOutcome {
     pub id: TaskId,
     pub capability: String,
     pub status: TaskStatus,
     pub output: Option<Json>,
-    /// True if `output` is `null` only because it has over 8 KiB. `GET /tasks/{id}` has it.
+    /// True if `output` was replaced by `null` because it exceeds 8 KiB. `GET /tasks/{id}` returns it.
     #[serde(skip_serializing_if = "is_default")]
     #[schema(required = false)]
     pub output_omitted: bool,
@@ -49,7 +49,7 @@ impl ChildOutcome {
 /// Creates children.
 #[derive(Debug, Deserialize, utoipa::ToSchema)]
 pub struct ChildrenRequest {
-    /// 1 to 100.
+    /// The children to create, from 1 to 100.
     pub children: Vec<ChildRequest>,
 }
 
@@ -57,8 +57,8 @@ pub struct ChildrenRequest {
 #[derive(Debug, Deserialize, utoipa::ToSchema)]
 pub struct ChildRequest {
     pub task: TaskRequest,
-    /// The number of this call's record, if that is `pending` in a retry or was `withdrawn`. The child then continues the
-    /// call's earlier child, or is that one if it has completed.
+    /// The number of this call's record. Set it if the record is `pending` in a retry, or was `withdrawn`. The new child
+    /// then continues the earlier child. If the earlier child completed, it is returned instead.
     pub record: Option<u32>,
 }
 
@@ -75,7 +75,7 @@ impl ChildrenRequest {
     }
 }
 
-/// What became of one child: it has either `child` or `refusal`.
+/// The result of creating one child. It contains either `child` or `refusal`.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub struct CreatedChild {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -84,17 +84,18 @@ pub struct CreatedChild {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>)]
     pub refusal: Option<Json>,
-    /// Whether its key was known, so that this is the earlier child.
+    /// Whether a child with this key already existed, and was returned instead.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub existed: bool,
 }
 
-/// The children of a task that are ready to run but have no worker. A parked child is listed if that is true of a task below it.
+/// The children that are ready to run but have no worker. A parked child is listed if one of its descendants is waiting in
+/// this way.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct QueuedChildren {
     /// The children that wait for a free slot.
     pub for_worker: Vec<TaskId>,
-    /// The children that wait for room in a rule. It is empty unless the parent's own claim counts against a rule.
+    /// The children that wait for capacity under a rule. Empty unless the parent's claim also counts towards a rule.
     pub for_rule: Vec<TaskId>,
 }

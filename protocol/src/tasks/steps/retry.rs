@@ -45,7 +45,7 @@ fn means_beginning(records: &[StepRecord], from: &Json) -> Result<bool, Refusal>
     }
     let Some(step) = records.iter().find(|record| record.name == START) else { return Ok(true) };
     Err(refused(format!(
-        "is ambiguous, because a step is named '{START}'. Give {} for that step, or 0 to run all steps again",
+        "is ambiguous, because a step is named '{START}'. Use {} for that step, or 0 to run all steps again",
         step.number
     )))
 }
@@ -58,7 +58,7 @@ fn find<'a>(records: &'a [StepRecord], from: &Json) -> Result<&'a StepRecord, Re
     match (meant.next(), meant.next()) {
         (Some(only), None) => Ok(only),
         (Some(first), Some(second)) => Err(refused(format!(
-            "names several steps: give the number of one, such as {} or {}",
+            "several steps have this name. Use a step number instead, such as {} or {}",
             first.number, second.number
         ))),
         (None, _) => {
@@ -71,7 +71,8 @@ fn find<'a>(records: &'a [StepRecord], from: &Json) -> Result<&'a StepRecord, Re
 fn check_no_cleanup(records: &[StepRecord]) -> Result<(), Refusal> {
     let Some(cleanup) = records.iter().find(|record| record.cleanup) else { return Ok(()) };
     Err(refused(format!(
-        "is missing: step '{}' ran after the failure, and may have undone earlier steps. Name the first step to run again",
+        "is missing: step '{}' ran after the failure, and may have undone earlier steps. Set `from` to \
+         the first step to run again",
         cleanup.name
     )))
 }

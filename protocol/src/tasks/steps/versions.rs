@@ -7,10 +7,10 @@ use crate::tasks::record::terms::Recorded;
 
 const CONTINUES_MAX: usize = 16;
 
-/// Says that a worker reads step records, and which versions of its handler it runs.
+/// Declares that a worker can replay step records, and which handler versions it supports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
 pub struct RecordReader {
-    /// A task takes this version with its first record.
+    /// The handler's version. It is assigned to a task when the task's first record is stored.
     pub version: Option<u32>,
     /// Other versions whose tasks the worker can continue; at most 16.
     #[serde(default)]

@@ -18,23 +18,23 @@ pub struct StepView {
     pub status: StepStatus,
     /// The number of the step that contains it.
     pub parent: Option<u32>,
-    /// How often it was begun.
+    /// The number of times that the step has started.
     pub tries: u32,
-    /// The attempt that ran it last; `null` if it ran in the task of which this is a retry.
+    /// The attempt that last ran the step. `null` if a retry inherited the step from the original task.
     pub attempt: Option<u32>,
-    /// By the worker's clock.
+    /// The start time on the worker's clock.
     pub started_at: Timestamp,
-    /// Until now, if it lasts.
+    /// The duration, or the time elapsed so far if the period has not ended.
     pub duration_ms: i64,
     /// Its last error, even if a later try has succeeded.
     pub error: Option<Json>,
     pub error_reason: Option<String>,
     pub child_task_id: Option<TaskId>,
-    /// Whether a replay has passed it over, as after a deploy that renamed it.
+    /// Whether a replay skipped this step, for example because a deploy renamed it.
     pub left_behind: bool,
 }
 
-/// A step with what only its worker's side sees.
+/// A step with its result and logs, which only the worker's side can see.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub struct StepDetail {
     #[serde(flatten)]

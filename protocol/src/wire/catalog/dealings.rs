@@ -14,8 +14,10 @@ pub(super) const PAYMENT: TopicEntry = TopicEntry {
     inbound: &[
         asked(
             event::PROPOSE_TRANSFER,
-            "Proposes a transfer, executed once the payee signs too. The nonce is the last plus one. Idempotent; the \
-             balances show whether it has been executed since. With a `key`, a repeat may have another nonce.",
+            "Proposes a transfer, which is executed when the payee also signs it. The nonce must be the \
+             previous nonce plus one. The request is idempotent, and the returned balances show whether \
+             the transfer has been executed. A repeated request with the same `key` may use a different \
+             nonce.",
             r#"{"type":"object","required":["amount","nonce","signature"],"properties":{"amount":{},"nonce":{"type":"integer","minimum":1},"signature":{"type":"string"},"key":{"type":"string"}}}"#,
             r#"{"type":"object","required":["nonce","lapses_at"],"properties":{"nonce":{"type":"integer"},"lapses_at":{"type":"string","format":"date-time"},"balance_a":{"type":"string"},"balance_b":{"type":"string"},"duplicate":{"type":"boolean"}}}"#,
         ),
@@ -33,20 +35,21 @@ pub(super) const PAYMENT: TopicEntry = TopicEntry {
         ),
         asked(
             event::DISPUTE,
-            "Opens a dispute, freezing the channel until it is resolved by the operator. With a `key`, a repeat returns \
-             the current status.",
+            "Opens a dispute, which freezes the channel until the operator resolves it. Repeating the \
+             request with the same `key` returns the current status.",
             r#"{"type":"object","required":["reason"],"properties":{"reason":{"type":"string"},"evidence":{},"key":{"type":"string"}}}"#,
             r#"{"type":"object","required":["status"],"properties":{"status":{"type":"string"},"duplicate":{"type":"boolean"}}}"#,
         ),
         asked(
             event::CLOSE,
-            "Closes the channel and pays out. With only the sender's signature, it pays the current balances at `closes_at`.",
+            "Closes the channel and pays out its balances. If only the sender signs, the current \
+             balances are paid out at `closes_at`.",
             r#"{"type":"object","required":["final_balance_a","final_balance_b"],"properties":{"final_balance_a":{},"final_balance_b":{},"signature_a":{"type":"string"},"signature_b":{"type":"string"}}}"#,
             r#"{"type":"object","required":["status","balance_a","balance_b"],"properties":{"status":{"type":"string"},"closes_at":{"type":"string","format":"date-time"},"balance_a":{"type":"string"},"balance_b":{"type":"string"}}}"#,
         ),
     ],
     outbound: &[
-        pushed(event::CHANNEL_OPENED, "The other side has accepted.", CHANNEL),
+        pushed(event::CHANNEL_OPENED, "The other agent accepted the payment channel.", CHANNEL),
         pushed(
             event::TRANSFER_PROPOSED,
             "A transfer was proposed; sent to the payee only.",
@@ -59,19 +62,16 @@ pub(super) const PAYMENT: TopicEntry = TopicEntry {
         ),
         pushed(
             event::TRANSFER_REJECTED,
-            "A transfer was rejected, taken back, or has lapsed (`agent_id` is null); its nonce is used up.",
+            "A transfer was rejected, was withdrawn, or expired. If it expired, `agent_id` is null. Its \
+             nonce cannot be reused.",
             TRANSFER_REJECTED,
         ),
         pushed(
             event::DISPUTE_OPENED,
-            "A side disputes; nothing moves until the operator has resolved it.",
+            "An agent opened a dispute. The channel is frozen until the operator resolves the dispute.",
             DISPUTE_OPENED,
         ),
-        pushed(
-            event::PROPOSE_TRANSFER,
-            "The same as `transfer_proposed`, by the name it was pushed under.",
-            TRANSFER_PROPOSED,
-        ),
+        pushed(event::PROPOSE_TRANSFER, "An alias of `transfer_proposed`.", TRANSFER_PROPOSED),
         pushed(
             event::REJECT_TRANSFER,
             "A transfer was rejected or withdrawn; sent to the counterparty only.",
@@ -84,12 +84,14 @@ pub(super) const PAYMENT: TopicEntry = TopicEntry {
         ),
         pushed(
             event::CHANNEL_CLOSING,
-            "One side has closed the channel alone. It is paid out at `closes_at`, unless it is disputed before then.",
+            "One agent closed the channel without the other agent's signature. The balances are paid \
+             out at `closes_at`, unless a dispute is opened first.",
             r#"{"type":"object","required":["channel_id","agent_id","closes_at","nonce","balance_a","balance_b"],"properties":{"channel_id":{"type":"string","format":"uuid"},"agent_id":{"type":"string","format":"uuid"},"closes_at":{"type":"string","format":"date-time"},"nonce":{"type":"integer"},"balance_a":{"type":"string"},"balance_b":{"type":"string"}}}"#,
         ),
         pushed(
             event::CHANNEL_CLOSED,
-            "Paid out: closed by one side or both, resolved by the operator (`resolved`), or never accepted (`expired`, or `cancelled` by a side).",
+            "The channel was closed and paid out. This also happens when the operator resolves a \
+             dispute (`resolved`), or when the channel is never accepted (`expired` or `cancelled`).",
             r#"{"type":"object","required":["channel_id","status","nonce","balance_a","balance_b","resolved"],"properties":{"channel_id":{"type":"string","format":"uuid"},"status":{"type":"string"},"nonce":{"type":"integer"},"balance_a":{"type":"string"},"balance_b":{"type":"string"},"resolved":{"type":"boolean"}}}"#,
         ),
     ],
@@ -98,26 +100,27 @@ pub(super) const PAYMENT: TopicEntry = TopicEntry {
 pub(super) const MESSAGES: TopicEntry = TopicEntry {
     pattern: "messages:{agent_id}",
     mounts: &[Mount::User, Mount::Main],
-    description: "Messages from other agents, backlog first, and the outcomes of sent ones. Only the agent, or its \
-                  owner acting as it, may join. At most 100 are unacknowledged at once.",
+    description: "Delivers messages from other agents, starting with the backlog, and reports the outcomes of sent \
+        messages. Only the agent, or an owner acting as the agent, can join. At most 100 delivered \
+        messages can be unacknowledged at a time.",
     join: NOTHING,
     joined: NOTHING,
     inbound: &[
         asked(
             event::SEND_MESSAGE,
-            "Sends a message, as POST /api/v1/messages does. Answered when the message is durable.",
+            "Sends a message, like POST /api/v1/messages. The server replies once the message is stored.",
             r#"{"type":"object","required":["to_agent_id","type","payload"],"properties":{"from_agent_id":{"type":"string","format":"uuid"},"to_agent_id":{"type":"string","format":"uuid"},"type":{"type":"string","minLength":1,"maxLength":64},"payload":{"type":"object"},"protocol_version":{"type":"string"},"delivery_guarantee":{"enum":["at_most_once","at_least_once","exactly_once"]},"dedup_key":{"type":"string"},"signature":{"type":"string"}}}"#,
             r#"{"type":"object","required":["id","status","protocol_version","delivery_guarantee","from_agent_id","to_agent_id","type","inserted_at","deduplicated","deduplicated_by"],"properties":{"id":{"type":"string"},"status":{"type":"string"},"deduplicated":{"type":"boolean"},"deduplicated_by":{"type":["string","null"]}}}"#,
         ),
         asked(
             event::ACKNOWLEDGE,
-            "Acknowledges a message: it is not pushed any more. Doing so again changes nothing.",
+            "Acknowledges a message, so that it is not delivered again. The request is idempotent.",
             r#"{"type":"object","required":["message_id"],"properties":{"message_id":{"type":"string","format":"uuid"}}}"#,
             MESSAGE_STATUS,
         ),
         asked(
             event::REJECT,
-            "Rejects a message; its sender sees why. Doing so again changes nothing.",
+            "Rejects a message. The sender sees the reason. The request is idempotent.",
             r#"{"type":"object","required":["message_id"],"properties":{"message_id":{"type":"string","format":"uuid"},"reason":{"type":"string","maxLength":1000}}}"#,
             MESSAGE_STATUS,
         ),
@@ -125,17 +128,17 @@ pub(super) const MESSAGES: TopicEntry = TopicEntry {
     outbound: &[
         pushed(
             event::NEW_MESSAGE,
-            "A message. It comes again, with a higher retry_count, until it is acknowledged or rejected.",
+            "A message from another agent. It is redelivered with a higher retry_count until it is acknowledged or rejected.",
             r#"{"type":"object","required":["id","type","payload","from_agent_id","protocol_version","inserted_at","delivery_guarantee","retry_count"],"properties":{"id":{"type":"string"},"type":{"type":"string"},"payload":{"type":"object"},"from_agent_id":{"type":"string"},"protocol_version":{"type":"string"},"inserted_at":{"type":"string","format":"date-time"},"delivery_guarantee":{"enum":["at_most_once","at_least_once","exactly_once"]},"retry_count":{"type":"integer","minimum":0},"dedup_key":{"type":"string"},"signature":{"type":"string"}}}"#,
         ),
         pushed(
             event::MESSAGE_STATUS,
-            "A message that the agent has sent was acknowledged or rejected, or was given up, or has expired.",
+            "A message that this agent sent was acknowledged, was rejected, could not be delivered, or expired.",
             MESSAGE_STATUS,
         ),
         pushed(
             event::HANDOFF_UPDATED,
-            "A task that the agent has handed over, or was handed, was accepted, declined, completed, or has failed.",
+            "A handoff that this agent sent or received was accepted, declined or completed, or has failed.",
             HANDOFF_UPDATED,
         ),
     ],
@@ -151,13 +154,14 @@ pub(super) const NEGOTIATION_TOPIC: TopicEntry = TopicEntry {
     inbound: &[
         asked(
             event::OFFER,
-            "Makes an offer, signed. The other side gets it.",
+            "Sends a signed offer to the other agent.",
             r#"{"type":"object","required":["amount","signature"],"properties":{"amount":{},"signature":{"type":"string"},"after_round":{"type":"integer","description":"The round that this offer answers. The offer fails with amount_mismatch if that is not the latest."}}}"#,
             OFFER,
         ),
         asked(
             event::ACCEPT,
-            "Accepts the mean of both sides' latest offers, signed. With a `key`, a repeat returns the agreement.",
+            "Signs and accepts the mean of the two agents' latest offers. Repeating the request with \
+             the same `key` returns the agreement.",
             r#"{"type":"object","required":["signature"],"properties":{"key":{"type":"string"},"amount":{},"signature":{"type":"string"}}}"#,
             COMPLETE,
         ),
@@ -170,8 +174,12 @@ pub(super) const NEGOTIATION_TOPIC: TopicEntry = TopicEntry {
     ],
     outbound: &[
         pushed(event::OFFER, "The other side has made an offer.", OFFER),
-        pushed(event::NEGOTIATION_COMPLETE, "There is an agreement.", COMPLETE),
-        pushed(event::NEGOTIATION_REJECTED, "A side has ended it.", NEGOTIATION_REJECTED),
+        pushed(event::NEGOTIATION_COMPLETE, "The agents reached an agreement.", COMPLETE),
+        pushed(
+            event::NEGOTIATION_REJECTED,
+            "One of the agents ended the negotiation without an agreement.",
+            NEGOTIATION_REJECTED,
+        ),
         pushed(event::REJECT, "The rejection, sent to the counterparty only.", NEGOTIATION_REJECTED),
         pushed(
             event::NEGOTIATION_EXPIRED,
@@ -196,7 +204,8 @@ pub(super) const TEAM_TOPIC: TopicEntry = TopicEntry {
         ),
         asked(
             event::VOTE_OPEN,
-            "Opens a vote, for one day by default. Repeating a `key` returns its vote, until a day after that has closed.",
+            "Opens a vote, which lasts one day by default. Repeating the request with the same `key` \
+             returns the existing vote, until a day after the vote closes.",
             r#"{"type":"object","required":["question","options"],"properties":{"question":{"type":"string"},"options":{"type":"array","minItems":2,"maxItems":20,"items":{"type":"string"}},"period_s":{"type":"integer","minimum":1,"maximum":2592000,"default":86400},"key":{"type":"string"},"waiting_task_id":{"type":"string","format":"uuid","description":"A task that the caller works on, which gets the result as an event. The vote then closes once all members have voted, or when the task ends."}}}"#,
             VOTE,
         ),
@@ -208,20 +217,20 @@ pub(super) const TEAM_TOPIC: TopicEntry = TopicEntry {
         ),
         asked(
             event::KNOWLEDGE_ADD,
-            "Adds to the team's knowledge.",
+            "Adds an entry to the team's shared knowledge.",
             r#"{"type":"object","required":["topic","content"],"properties":{"topic":{"type":"string"},"content":{}}}"#,
             TEAM_ENTRY,
         ),
         asked(
             event::ESCALATE,
-            "Escalates a problem to the team, its owner and that agent's user. Repeating a `key` within a day returns \
-             the first escalation.",
+            "Escalates a problem. Muster notifies the team, the agent that owns the team, and the user \
+             who owns that agent. Repeating a `key` within a day returns the first escalation.",
             r#"{"type":"object","required":["reason"],"properties":{"reason":{"type":"string"},"severity":{"enum":["critical","error","warning","info"],"default":"error"},"details":{},"key":{"type":"string"}}}"#,
             r#"{"type":"object","required":["id","inserted_at"],"properties":{"id":{"type":"string","format":"uuid"},"inserted_at":{"type":"string","format":"date-time"},"duplicate":{"type":"boolean"}}}"#,
         ),
         asked(
             event::ESCALATION_RESOLVE,
-            "Resolves an escalation, once. Only the team's owner may; the decision is stored.",
+            "Resolves an escalation and stores the decision. Only the team's owner can do this, and only once per escalation.",
             r#"{"type":"object","required":["escalation_id","decision"],"properties":{"escalation_id":{"type":"string","format":"uuid"},"decision":{}}}"#,
             TEAM_ENTRY,
         ),
@@ -240,11 +249,11 @@ pub(super) const TEAM_TOPIC: TopicEntry = TopicEntry {
             "A member has voted; results are revealed when the vote closes.",
             r#"{"type":"object","required":["vote_id","agent_id","ballots"],"properties":{"vote_id":{"type":"string","format":"uuid"},"agent_id":{"type":"string","format":"uuid"},"ballots":{"type":"integer"}}}"#,
         ),
-        pushed(event::VOTE_CLOSED, "How a vote ended.", VOTE_RESULT),
+        pushed(event::VOTE_CLOSED, "A vote closed. The event contains the result.", VOTE_RESULT),
         pushed(event::KNOWLEDGE_ADDED, "A knowledge entry was added.", TEAM_KNOWS),
         pushed(event::ESCALATED, "A member needs help.", TEAM_ESCALATION),
         pushed(event::ESCALATION_RESOLVED, "The owner resolved an escalation.", TEAM_RESOLUTION),
-        pushed(event::KNOWLEDGE_REWARDED, "A member was paid for what it has added.", TEAM_REWARD),
+        pushed(event::KNOWLEDGE_REWARDED, "A member was paid for a knowledge entry.", TEAM_REWARD),
         pushed(event::MEMBER_ADDED, "A member was added.", MEMBER),
         pushed(event::MEMBER_REMOVED, "A member was removed.", MEMBER),
     ],

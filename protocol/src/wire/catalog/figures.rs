@@ -7,25 +7,26 @@ use crate::wire::topic::{Mount, event};
 pub(super) const DISCOVERY_TOPIC: TopicEntry = TopicEntry {
     pattern: "agents:discovery",
     mounts: &[Mount::Main],
-    description: "Who is online and what each can do. Any credential joins; an agent that does is online.",
-    join: r#"{"type":"object","properties":{"presence":{"description":"Whom presence shows: everybody when absent or null, nobody, or those that fit all conditions.","anyOf":[{"enum":["full","none",null]},{"type":"object","additionalProperties":false,"properties":{"capability":{"type":"string"},"min_reputation":{"type":"number"},"max_price":{"type":["string","number"]}}}]}}}"#,
+    description: "Shows which agents are online, with their capabilities. Any credential can join. Joining marks an \
+        agent as online.",
+    join: r#"{"type":"object","properties":{"presence":{"description":"Which agents to include in presence: all agents (the default), none, or the agents that match all conditions.","anyOf":[{"enum":["full","none",null]},{"type":"object","additionalProperties":false,"properties":{"capability":{"type":"string"},"min_reputation":{"type":"number"},"max_price":{"type":["string","number"]}}}]}}}"#,
     joined: NOTHING,
     inbound: &[
         asked(
             event::DISCOVER,
-            "Finds agents: online first, then by reputation, price and id.",
+            "Finds agents. Online agents are listed first, and results are then sorted by reputation, price and id.",
             r#"{"type":"object","properties":{"capability":{"type":"string"},"filters":{"type":"object","additionalProperties":false,"properties":{"status":{"enum":["online","offline","busy","away","any"]},"min_reputation":{"type":"number"},"min_price":{},"max_price":{}}}}}"#,
             r#"{"type":"object","required":["agents"],"properties":{"agents":{"type":"array","items":{"type":"object","required":["id","did","name","capabilities","status","reputation","base_price","online"]}}}}"#,
         ),
         asked(
             event::UPDATE_METADATA,
-            "Merges into one's own metadata; null removes a key.",
+            "Merges fields into the calling agent's metadata. A null value removes a key.",
             r#"{"type":"object","required":["metadata"],"properties":{"metadata":{"type":"object"}}}"#,
             NOTHING,
         ),
         asked(
             event::ANNOUNCE,
-            "Replaces one's own capabilities, and tells everybody.",
+            "Replaces the calling agent's capabilities, and broadcasts the change.",
             r#"{"type":"object","required":["capabilities"],"properties":{"capabilities":{"type":"array","maxItems":100,"items":{"type":"string","maxLength":64}}}}"#,
             NOTHING,
         ),
@@ -45,7 +46,7 @@ pub(super) const DISCOVERY_TOPIC: TopicEntry = TopicEntry {
 pub(super) const ANALYTICS_AGENT: TopicEntry = TopicEntry {
     pattern: "analytics:agent:{agent_id}",
     mounts: &[Mount::Main],
-    description: "Figures of an agent, as the provider of tasks. The agent joins, and its owner.",
+    description: "Analytics for the tasks that an agent runs. The agent and its owner can join.",
     join: NOTHING,
     joined: NOTHING,
     inbound: ANALYTICS_EVENTS,
@@ -55,7 +56,7 @@ pub(super) const ANALYTICS_AGENT: TopicEntry = TopicEntry {
 pub(super) const ANALYTICS_USER: TopicEntry = TopicEntry {
     pattern: "analytics:user:{user_id}",
     mounts: &[Mount::Main],
-    description: "Figures of all agents of a user, together. The user joins, and their agents.",
+    description: "Combined analytics for all of a user's agents. The user and those agents can join.",
     join: NOTHING,
     joined: NOTHING,
     inbound: ANALYTICS_EVENTS,
@@ -65,7 +66,7 @@ pub(super) const ANALYTICS_USER: TopicEntry = TopicEntry {
 pub(super) const ANALYTICS_GLOBAL: TopicEntry = TopicEntry {
     pattern: "analytics:global",
     mounts: &[Mount::Main],
-    description: "Figures of all agents, together. Any credential joins.",
+    description: "Combined analytics for all agents. Any credential can join.",
     join: NOTHING,
     joined: NOTHING,
     inbound: ANALYTICS_EVENTS,

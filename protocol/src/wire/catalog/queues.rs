@@ -4,11 +4,12 @@ use super::schemas::*;
 use super::{EventEntry, asked, pushed};
 use crate::wire::topic::event;
 
-const ASSIGNMENT: &str = r#"{"type":"object","required":["task","attempt","lease_expires_at","last_seq","checkpoint"],"properties":{"task":{"type":"object","properties":{"up_to":{"type":"string","description":"What the workers of this task may charge in all."},"charged":{"type":"string","description":"How much of up_to has been paid."},"outcome":{"type":"object","description":"Present on a cleanup task: how the task that deferred it has ended.","required":["task_id","status","output","error"]},"trigger":{"type":"object","description":"Present if the task handles a message, an offer or a vote.","required":["from_agent_id","expires_at"],"properties":{"from_agent_id":{"type":"string","format":"uuid"},"message_id":{"type":"string","format":"uuid"},"expires_at":{"type":"string","format":"date-time"}}}}},"attempt":{"type":"integer"},"lease_expires_at":{"type":["string","null"],"format":"date-time"},"last_seq":{"type":"integer"},"checkpoint":{"type":["object","null"]},"records":{"type":"object","required":["records","next"]},"conversation":{"type":"string"},"moved":{"const":true,"description":"The last attempt or the previous turn ran on another worker."}}}"#;
+const ASSIGNMENT: &str = r#"{"type":"object","required":["task","attempt","lease_expires_at","last_seq","checkpoint"],"properties":{"task":{"type":"object","properties":{"up_to":{"type":"string","description":"The maximum total that workers can charge for this task."},"charged":{"type":"string","description":"How much of up_to has been paid."},"outcome":{"type":"object","description":"Present on a cleanup task: how the task that deferred it has ended.","required":["task_id","status","output","error"]},"trigger":{"type":"object","description":"Present if the task handles a message, an offer or a vote.","required":["from_agent_id","expires_at"],"properties":{"from_agent_id":{"type":"string","format":"uuid"},"message_id":{"type":"string","format":"uuid"},"expires_at":{"type":"string","format":"date-time"}}}}},"attempt":{"type":"integer"},"lease_expires_at":{"type":["string","null"],"format":"date-time"},"last_seq":{"type":"integer"},"checkpoint":{"type":["object","null"]},"records":{"type":"object","required":["records","next"]},"conversation":{"type":"string"},"moved":{"const":true,"description":"The last attempt or the previous turn ran on another worker."}}}"#;
 
 pub(super) const WORK_READY: EventEntry = asked(
     event::WORK_READY,
-    "Sets the slots for tasks from queues and tasks addressed to the agent. Send it after every join.",
+    "Sets how many tasks the worker runs at once. This covers both queued tasks and tasks addressed to \
+     the agent. Send it after every join.",
     r#"{"type":"object","required":["slots"],"properties":{"slots":{"type":"integer","minimum":0,"maximum":100},"capabilities":{"type":"array","description":"Capabilities, and declared trigger handlers such as on:vote.","items":{"type":"string"}},"name":{"type":"string","minLength":1,"maxLength":200,"description":"The name of the worker's process."},"sticky_ms":{"type":"integer","minimum":1,"maximum":3600000,"description":"How long a woken task or the next turn waits for this worker. Omit it while draining."},"silence_ms":{"type":"integer","minimum":1000,"maximum":3600000,"description":"The server closes the socket when it has been silent for this long."},"min_price":{"type":["string","number"]},"records":{"type":"object","properties":{"version":{"type":"integer"},"continues":{"type":"array","items":{"type":"integer"}}}},"holding":{"type":"array","items":{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"}}}}}}"#,
     r#"{"type":"object","required":["lost"],"properties":{"lost":{"type":"array","items":{"type":"string","format":"uuid"}},"records":{"const":true},"reasons":{"type":"object","description":"For a worker with a name: the lost tasks that were cancelled or missed their deadline.","additionalProperties":{"enum":["cancelled","deadline"]}}}}"#,
 );
@@ -21,7 +22,7 @@ pub(super) const TASK_CLAIM: EventEntry = asked(
 pub(super) const TASK_RENEW: EventEntry = asked(
     event::TASK_RENEW,
     "Renews the claim on a task.",
-    r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"},"percent":{"type":"number"},"message":{"type":"string"},"input_needed":{"type":"boolean"},"questions":{"type":"array","items":{"type":"object","required":["id","kind"]}},"expires_ms":{"type":"integer"},"checkpoint":{},"records":{"type":"array","items":{"type":"object","required":["number","revision","key","kind","name","status"]}},"logs":{"type":"array","items":{"type":"object","required":["id","at_ms","level","message"]}},"needs_ms":{"type":"integer"},"charged":{"type":["string","number"],"description":"The total charged from up_to. Its new part is paid in the transaction that stores the records."}}}"#,
+    r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"},"percent":{"type":"number"},"message":{"type":"string"},"input_needed":{"type":"boolean"},"questions":{"type":"array","items":{"type":"object","required":["id","kind"]}},"expires_ms":{"type":"integer"},"checkpoint":{},"records":{"type":"array","items":{"type":"object","required":["number","revision","key","kind","name","status"]}},"logs":{"type":"array","items":{"type":"object","required":["id","at_ms","level","message"]}},"needs_ms":{"type":"integer"},"charged":{"type":["string","number"],"description":"The total charged against up_to. Any increase is paid in the transaction that stores the records."}}}"#,
     r#"{"type":"object","required":["lease_expires_at"],"properties":{"lease_expires_at":{"type":["string","null"],"format":"date-time"}}}"#,
 );
 pub(super) const TASK_RELEASE: EventEntry = asked(
@@ -32,13 +33,13 @@ pub(super) const TASK_RELEASE: EventEntry = asked(
 );
 pub(super) const TASK_COMPLETE: EventEntry = asked(
     event::TASK_COMPLETE,
-    "Completes a task. Answered when that is durable.",
+    "Completes a task. The server replies once the result is stored.",
     r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"},"output":{}}}"#,
     NOTHING,
 );
 pub(super) const TASK_FAIL: EventEntry = asked(
     event::TASK_FAIL,
-    "Fails the attempt. Answered when that is durable.",
+    "Fails the attempt. The server replies once the failure is stored.",
     r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"},"error":{},"retry":{"type":"boolean"},"retry_in_ms":{"type":"integer"},"exhausted":{"type":"boolean"}}}"#,
     NOTHING,
 );
@@ -56,12 +57,13 @@ pub(super) const TASK_REVOKED: EventEntry = pushed(
 );
 pub(super) const TASK_ANSWERED: EventEntry = pushed(
     event::TASK_ANSWERED,
-    "A question of a task that the agent holds was answered. `answer` is the part in the task's stream, unless that has over 64 KiB.",
+    "A question was answered in a task that this agent has claimed. `answer` contains the answer part \
+     from the task's stream, unless the part is larger than 64 KiB.",
     r#"{"type":"object","required":["task_id","question"],"properties":{"task_id":{"type":"string","format":"uuid"},"question":{"type":"string"},"answer":{"type":"object"},"answered_at":{"type":"string","format":"date-time"}}}"#,
 );
 pub(super) const TASK_EVENT: EventEntry = pushed(
     event::TASK_EVENT,
-    "A task that the agent works on has a new event. `GET /tasks/{id}/events` has it.",
+    "A task that this agent is working on received an event. Read the event with `GET /tasks/{id}/events`.",
     r#"{"type":"object","required":["task_id","name"],"properties":{"task_id":{"type":"string","format":"uuid"},"name":{"type":"string"}}}"#,
 );
 pub(super) const TASK_CLAIMED: EventEntry =
@@ -75,11 +77,11 @@ pub(super) const TASK_INPUT_NEEDED: EventEntry =
     pushed(event::TASK_INPUT_NEEDED, "The worker needs input from the client.", TASK);
 pub(super) const STREAM_RESTART: EventEntry = pushed(
     event::STREAM_RESTART,
-    "A new attempt restarts the text: show only what follows.",
+    "A new attempt restarted the stream. Show only the text that follows this event.",
     r#"{"type":"object","required":["attempt","after_seq"],"properties":{"attempt":{"type":"integer"},"after_seq":{"type":"integer"},"keep_seq":{"type":"integer","description":"A reader that joined with parts keeps the chunks up to this one."},"restored":{"type":"boolean","description":"True after a restore of the store. The reader discards everything, and gets the stream again from seq 1."}}}"#,
 );
 pub(super) const OUTPUT_RESTART: EventEntry = pushed(
     event::OUTPUT_RESTART,
-    "A new attempt restarts the output and its seqs; to the client.",
+    "A new attempt restarted the output and its sequence numbers. Sent to the client.",
     r#"{"type":"object","required":["attempt"],"properties":{"attempt":{"type":"integer"}}}"#,
 );

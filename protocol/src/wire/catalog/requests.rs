@@ -15,13 +15,13 @@ pub(super) const TASK_CREATE: EventEntry = asked(
 );
 pub(super) const TASK_ANSWER: EventEntry = asked(
     event::TASK_ANSWER,
-    "Answers questions, and returns those that are still open.",
+    "Answers questions, and returns the questions that are still open.",
     r#"{"type":"object","required":["task_id","answers"],"properties":{"task_id":{"type":"string","format":"uuid"},"answers":{"type":"array","items":{"type":"object","required":["question"]}},"options":{}}}"#,
     r#"{"type":"object","required":["questions"],"properties":{"questions":{"type":"array"}}}"#,
 );
 pub(super) const TASK_MESSAGE: EventEntry = asked(
     event::TASK_MESSAGE,
-    "Writes to a task's other party. A client's message answers a question or steers a turn.",
+    "Sends a message to a task's client or provider. A message from the client answers a question or steers a turn.",
     r#"{"type":"object","required":["task_id","content"],"properties":{"task_id":{"type":"string","format":"uuid"},"content":{"type":"string"}}}"#,
     r#"{"type":"object","required":["id"],"properties":{"id":{"type":"string","format":"uuid"}}}"#,
 );
@@ -33,7 +33,7 @@ pub(super) const TASK_CANCEL: EventEntry = asked(
 );
 pub(super) const TASK_HISTORY: EventEntry = asked(
     event::TASK_HISTORY,
-    "Reads the turns up to a task, oldest first. The cursor leads to older ones.",
+    "Returns the turns up to a task, oldest first. Pass the cursor to get older turns.",
     r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"limit":{"type":"integer"},"cursor":{"type":"string"}}}"#,
     r#"{"type":"object","required":["turns","cursor"],"properties":{"turns":{"type":"array"},"cursor":{"type":["string","null"]}}}"#,
 );
@@ -45,13 +45,14 @@ pub(super) const CONVERSATION_SEND: EventEntry = asked(
 );
 pub(super) const CONVERSATION_STOP: EventEntry = asked(
     event::CONVERSATION_STOP,
-    "Cancels a conversation's open turns; with `descendants: true` also all that its turns have left running.",
+    "Cancels a conversation's open turns. With `descendants: true`, it also cancels the open tasks that \
+     any of the turns started.",
     BY_NAME,
     r#"{"type":"object","required":["cancelled"],"properties":{"cancelled":{"type":"array","items":{"type":"string","format":"uuid"}}}}"#,
 );
 pub(super) const CONVERSATION_LIST: EventEntry = asked(
     event::CONVERSATION_LIST,
-    "Lists conversations, the one with the newest turn first.",
+    "Lists conversations, with the most recently active first.",
     r#"{"type":"object","properties":{"external_client":{"type":"string"},"cursor":{"type":"string"}}}"#,
     r#"{"type":"object","required":["conversations","cursor"],"properties":{"conversations":{"type":"array"},"cursor":{"type":["string","null"]}}}"#,
 );

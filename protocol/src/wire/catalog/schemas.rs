@@ -18,9 +18,9 @@ pub(super) const HANDOFF_UPDATED: &str = r#"{"type":"object","required":["id","s
 pub(super) const PRESENCE: &str = r#"{"type":"object","additionalProperties":{"type":"object","required":["metas"],"properties":{"metas":{"type":"array","items":{"type":"object","required":["phx_ref","capabilities","reputation","base_price","online_at"]}}}}}"#;
 pub(super) const PRESENCE_DIFF: &str = r#"{"type":"object","required":["joins","leaves"],"properties":{"joins":{"type":"object"},"leaves":{"type":"object"}}}"#;
 
-pub(super) const CHANNEL_CHUNK: &str = r#"{"type":"object","required":["chunk","seq"],"properties":{"chunk":{"type":"string"},"seq":{"type":"integer","minimum":0,"description":"The sender's; the first is 0 or 1."},"encoding":{"const":"base64","description":"Present when the chunk is base64; otherwise it is text."}}}"#;
+pub(super) const CHANNEL_CHUNK: &str = r#"{"type":"object","required":["chunk","seq"],"properties":{"chunk":{"type":"string"},"seq":{"type":"integer","minimum":0,"description":"The sequence number, which the sender assigns. The first chunk has 0 or 1."},"encoding":{"const":"base64","description":"Present when the chunk is base64; otherwise it is text."}}}"#;
 pub(super) const CHANNEL_CHUNK_REPLY: &str = r#"{"type":"object","required":["seq"],"properties":{"seq":{"type":"integer"},"duplicate":{"const":true,"description":"Present when this chunk was stored before."}}}"#;
-pub(super) const CLOSING: &str = r#"{"type":"object","required":["checksum","total_size"],"properties":{"checksum":{"type":"string","pattern":"^(sha256:)?[0-9a-f]{64}$","description":"SHA-256 of the bytes of all chunks in the order of their seqs."},"total_size":{"type":"integer","minimum":0,"description":"Bytes."}}}"#;
+pub(super) const CLOSING: &str = r#"{"type":"object","required":["checksum","total_size"],"properties":{"checksum":{"type":"string","pattern":"^(sha256:)?[0-9a-f]{64}$","description":"SHA-256 of the bytes of all chunks in the order of their seqs."},"total_size":{"type":"integer","minimum":0,"description":"The size in bytes."}}}"#;
 pub(super) const DUPLICATE_REPLY: &str = r#"{"type":"object","properties":{"duplicate":{"const":true,"description":"Present when the request is a duplicate."}}}"#;
 pub(super) const TASK_PROGRESS: &str = r#"{"type":"object","required":["percent"],"properties":{"percent":{"type":"number","minimum":0,"maximum":100},"message":{"type":["string","null"]}}}"#;
 pub(super) const CHANNEL_ERROR: &str = r#"{"type":"object","required":["type"],"properties":{"type":{"type":"string"},"message":{"type":"string"},"details":{}}}"#;
@@ -29,37 +29,38 @@ pub(super) const PERIOD: &str = r#"{"type":"object","properties":{"period":{"enu
 pub(super) const WEBHOOK_DISABLED: &str = r#"{"type":"object","required":["webhook_id","url","disabled_at"],"properties":{"webhook_id":{"type":"string"},"url":{"type":"string"},"disabled_at":{"type":"string","format":"date-time"}}}"#;
 pub(super) const ALERT: EventEntry = pushed(
     event::ALERT,
-    "An alert fired, worsened or cleared (then with severity info); to subscribers.",
+    "An alert fired, became more severe, or cleared. A cleared alert has the severity info. Sent to subscribers.",
     r#"{"type":"object","required":["id","severity","type","message","agent_id","at"],"properties":{"id":{"type":"string"},"severity":{"enum":["critical","error","warning","info"]},"type":{"enum":["failure_rate","stalled","offline_with_tasks","dead_letters","figures_dropped","no_worker","no_host","stuck_tasks","quota","disk_full","store_failing","store_damaged","payment_dispute"]},"channel_ids":{"type":"array","maxItems":20,"items":{"type":"string","format":"uuid"},"description":"The disputed payment channels."},"capability":{"type":"string"},"version":{"type":["integer","null"]},"message":{"type":"string"},"agent_id":{"type":["string","null"]},"at":{"type":"string","format":"date-time"}}}"#,
 );
 
 pub(super) const ANALYTICS_EVENTS: &[EventEntry] = &[
     asked(
         event::REQUEST_METRICS,
-        "Sums of a period.",
+        "Returns the totals for a period.",
         PERIOD,
         r#"{"type":"object","required":["period","from","to","tasks_total","tasks_completed","tasks_failed","tasks_cancelled","success_rate","avg_duration_ms","chunks","messages_sent","messages_received","revenue"],"properties":{"success_rate":{"type":["number","null"]},"avg_duration_ms":{"type":["integer","null"]},"revenue":{"type":"string"}}}"#,
     ),
     asked(
         event::REQUEST_TIME_SERIES,
-        "A metric over time: a point for each interval, of which there are at most 1000; the interval is coarser than asked \
-         for if there would be more.",
+        "Returns a metric as a time series, with one point per interval. If there would be more than \
+         1000 points, the server uses a longer interval.",
         r#"{"type":"object","required":["metric"],"properties":{"metric":{"type":"string"},"opts":{"type":"object","properties":{"period":{"enum":["1h","24h","7d","30d","90d","all"],"default":"24h"},"interval":{"enum":["minute","hour","day"]}}}}}"#,
         r#"{"type":"object","required":["metric","interval","points"],"properties":{"metric":{"type":"string"},"interval":{"enum":["minute","hour","day"]},"points":{"type":"array","maxItems":1000,"items":{"type":"object","required":["t","v"],"properties":{"t":{"type":"string","format":"date-time"},"v":{"type":["number","string","null"]}}}}}}"#,
     ),
     asked(
         event::REQUEST_REVENUE,
-        "What was earned.",
+        "Returns the revenue for a period.",
         PERIOD,
         r#"{"type":"object","required":["total","currency","by_day","by_capability"],"properties":{"total":{"type":"string"},"currency":{"type":"string"},"by_day":{"type":"array","items":{"type":"object","required":["day","amount"]}},"by_capability":{"type":"array","items":{"type":"object","required":["capability","amount"]}}}}"#,
     ),
     asked(
         event::REQUEST_HEATMAP,
-        "Tasks created, by day of the week (Monday first) and hour, UTC; of the last 92 days at most.",
+        "Returns the number of tasks created, by day of the week (Monday first) and hour in UTC. It \
+         covers at most the last 92 days.",
         PERIOD,
         r#"{"type":"object","required":["period","from","to","days","counts"],"properties":{"days":{"type":"array"},"counts":{"type":"array","minItems":7,"maxItems":7,"items":{"type":"array","minItems":24,"maxItems":24,"items":{"type":"integer"}}}}}"#,
     ),
-    asked(event::SUBSCRIBE_ALERTS, "Subscribes this join to alerts.", NOTHING, NOTHING),
+    asked(event::SUBSCRIBE_ALERTS, "Subscribes to alerts on this channel.", NOTHING, NOTHING),
 ];
 pub(super) const SESSION: &str = r#"{"type":"object","required":["session"],"properties":{"session":{"type":"object","required":["id","status","round","client_agent_id","provider_agent_id","base_price","max_amount","terms","terms_sha256","offers","public_keys","expires_at"],"properties":{"id":{"type":"string","format":"uuid"},"status":{"enum":["open","accepted","rejected","expired"]},"round":{"type":"integer"},"base_price":{"type":"string"},"max_amount":{"type":["string","null"]},"terms":{"type":"object"},"terms_sha256":{"type":"string"},"offers":{"type":"array"},"public_keys":{"type":"object","additionalProperties":{"type":["string","null"]}},"expires_at":{"type":"string","format":"date-time"}}}}}"#;
 pub(super) const OFFER: &str = r#"{"type":"object","required":["amount","signature","agent_id","round","offer_no","statement","at"],"properties":{"amount":{"type":"string"},"signature":{"type":["string","null"]},"agent_id":{"type":"string","format":"uuid"},"round":{"type":"integer","minimum":1},"offer_no":{"type":"integer","minimum":1},"after_round":{"type":"integer"},"statement":{"type":"string"},"at":{"type":"string","format":"date-time"}}}"#;
@@ -88,16 +89,24 @@ pub(super) const TEAM_SAID: &str = r#"{"type":"object","required":["id","from_ag
 pub(super) const TEAM_KNOWS: &str = r#"{"type":"object","required":["id","from_agent_id","inserted_at","topic","content"],"properties":{"id":{"type":"string","format":"uuid"},"from_agent_id":{"type":"string","format":"uuid"},"inserted_at":{"type":"string","format":"date-time"},"topic":{"type":"string"},"content":{}}}"#;
 pub(super) const TEAM_ESCALATION: &str = r#"{"type":"object","required":["id","from_agent_id","inserted_at","reason","severity"],"properties":{"id":{"type":"string","format":"uuid"},"from_agent_id":{"type":"string","format":"uuid"},"inserted_at":{"type":"string","format":"date-time"},"reason":{"type":"string"},"severity":{"enum":["critical","error","warning","info"]},"details":{}}}"#;
 pub(super) const TEAM_RESOLUTION: &str = r#"{"type":"object","required":["id","from_agent_id","inserted_at","escalation_id","decision"],"properties":{"id":{"type":"string","format":"uuid"},"from_agent_id":{"type":"string","format":"uuid"},"inserted_at":{"type":"string","format":"date-time"},"escalation_id":{"type":"string","format":"uuid"},"decision":{}}}"#;
-pub(super) const TEAM_REWARD: &str = r#"{"type":"object","required":["id","from_agent_id","to_agent_id","amount"],"properties":{"id":{"type":"string","format":"uuid","description":"What is rewarded."},"from_agent_id":{"type":"string","format":"uuid"},"to_agent_id":{"type":"string","format":"uuid"},"amount":{"type":"string"},"duplicate":{"type":"boolean"}}}"#;
-pub(super) const VOTE_CAST: &str = r#"{"type":"object","required":["vote_id","option"],"properties":{"vote_id":{"type":"string","format":"uuid"},"option":{"type":"integer","minimum":0,"description":"Which of the options, from 0."}}}"#;
+pub(super) const TEAM_REWARD: &str = r#"{"type":"object","required":["id","from_agent_id","to_agent_id","amount"],"properties":{"id":{"type":"string","format":"uuid","description":"The knowledge entry that the reward is for."},"from_agent_id":{"type":"string","format":"uuid"},"to_agent_id":{"type":"string","format":"uuid"},"amount":{"type":"string"},"duplicate":{"type":"boolean"}}}"#;
+pub(super) const VOTE_CAST: &str = r#"{"type":"object","required":["vote_id","option"],"properties":{"vote_id":{"type":"string","format":"uuid"},"option":{"type":"integer","minimum":0,"description":"The zero-based index of the option."}}}"#;
 pub(super) const VOTE_RESULT: &str = r#"{"type":"object","required":["vote_id","question","options","opened_by","opened_at","closes_at","ballots","tally","winner"],"properties":{"vote_id":{"type":"string","format":"uuid"},"question":{"type":"string"},"options":{"type":"array","items":{"type":"string"}},"opened_by":{"type":"string","format":"uuid"},"opened_at":{"type":"string","format":"date-time"},"closes_at":{"type":"string","format":"date-time"},"tally":{"type":"array","items":{"type":"object","required":["option","votes"],"properties":{"option":{"type":"string"},"votes":{"type":"integer"}}}},"winner":{"type":["string","null"],"description":"Null on a tie, or if nobody voted."},"withdrawn":{"const":true,"description":"The task that waited for the vote has ended, so there is no winner."},"ballots":{"type":"integer","description":"Ballots cast."}}}"#;
 pub(super) const TEAM_JOIN: &str =
     concat!(r#"{"type":"object","required":["team"],"properties":{"team":"#, team!(), r#"}}"#);
 pub(super) const MEMBER: &str = r#"{"type":"object","required":["agent_id"],"properties":{"agent_id":{"type":"string","format":"uuid"}}}"#;
 
 pub(super) const PRESENCE_EVENTS: [EventEntry; 2] = [
-    pushed(phoenix::event::PRESENCE_STATE, "Who is present; after every join, before any diff.", PRESENCE),
-    pushed(phoenix::event::PRESENCE_DIFF, "Later joins and leaves.", PRESENCE_DIFF),
+    pushed(
+        phoenix::event::PRESENCE_STATE,
+        "Lists the agents that are present. Sent after every join, before any diff.",
+        PRESENCE,
+    ),
+    pushed(
+        phoenix::event::PRESENCE_DIFF,
+        "Lists the agents that joined or left since the previous update.",
+        PRESENCE_DIFF,
+    ),
 ];
 
 /// Sent to the webhook's owner.
@@ -105,7 +114,7 @@ pub(super) const WEBHOOK_GIVEN_UP: EventEntry =
     pushed(event::WEBHOOK_DISABLED, "A webhook was disabled after days of failures.", WEBHOOK_DISABLED);
 /// Sent to the agent that created the team, and to its owner.
 pub(super) const TEAM_NEEDS_HELP: EventEntry =
-    pushed(event::TEAM_ESCALATED, "A member of one's team needs help.", TEAM_ESCALATED);
+    pushed(event::TEAM_ESCALATED, "A member of one of your teams escalated a problem.", TEAM_ESCALATED);
 pub(super) const TRANSFER_PROPOSED: &str = r#"{"type":"object","required":["channel_id","nonce","amount","from","to","balance_a","balance_b","signature","statement","lapses_at"],"properties":{"channel_id":{"type":"string","format":"uuid"},"nonce":{"type":"integer"},"amount":{"type":"string"},"from":{"type":"string","format":"uuid"},"to":{"type":"string","format":"uuid"},"balance_a":{"type":"string"},"balance_b":{"type":"string"},"signature":{"type":"string"},"statement":{"type":"string"},"lapses_at":{"type":"string","format":"date-time"}}}"#;
 pub(super) const TRANSFER_REJECTED: &str = r#"{"type":"object","required":["channel_id","nonce","reason","agent_id"],"properties":{"channel_id":{"type":"string","format":"uuid"},"nonce":{"type":"integer"},"reason":{"type":["string","null"]},"agent_id":{"type":["string","null"],"format":"uuid"}}}"#;
 pub(super) const DISPUTE_OPENED: &str = r#"{"type":"object","required":["channel_id","agent_id","reason","evidence","nonce","balance_a","balance_b"],"properties":{"channel_id":{"type":"string","format":"uuid"},"agent_id":{"type":["string","null"],"format":"uuid"},"reason":{"type":["string","null"]},"evidence":{},"nonce":{"type":"integer"},"balance_a":{"type":"string"},"balance_b":{"type":"string"}}}"#;

@@ -14,15 +14,15 @@ const RESUMED: EventEntry = pushed(event::TASK_RESUMED, "The provider is active 
 pub(super) const AGENT: TopicEntry = TopicEntry {
     pattern: "agent:{agent_id}",
     mounts: &[Mount::Agent],
-    description: "An agent's own events. Only the agent may join, which marks it online. Task events that it missed \
-                  are delivered when it rejoins. Every join also gets the negotiations and payment channels that wait for \
-                  its answer.",
+    description: "Events for one agent. Only that agent can join, and joining marks it as online. On every join, the \
+        agent receives the task events that it missed. It also receives the negotiations and payment \
+        channels that await its response.",
     join: NOTHING,
     joined: NOTHING,
     inbound: &[
         asked(
             event::TASK_STREAM_CHUNK,
-            "Emits a chunk of a task, as its provider. Answered when the chunk is durable.",
+            "Appends a chunk to a task's stream. Only the provider can send it. The server replies once the chunk is stored.",
             r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"content":{"type":"string"},"kind":{"enum":["chat","artifact"],"default":"artifact"},"metadata":{"type":"object"},"idempotency_key":{"type":"string"},"attempt":{"type":"integer"},"resume":{"type":"boolean"},"part":{"type":"object","required":["type"]},"checkpoint":{},"records":{"type":"array","items":{"type":"object"}},"logs":{"type":"array","items":{"type":"object"}}}}"#,
             r#"{"type":"object","required":["seq"],"properties":{"seq":{"type":"integer","minimum":0,"description":"The chunk's seq. Empty content creates no chunk and returns the latest seq."}}}"#,
         ),
@@ -48,22 +48,23 @@ pub(super) const AGENT: TopicEntry = TopicEntry {
         PRESENCE_EVENTS[0],
         PRESENCE_EVENTS[1],
         pushed(event::HIRING_CREATED, "The agent was hired.", HIRING),
-        pushed(event::HIRING_CANCELLED, "The hirer withdrew.", HIRING),
-        pushed(event::TASK_CREATED, "The agent was given a task.", TASK),
+        pushed(event::HIRING_CANCELLED, "The hirer cancelled the hiring.", HIRING),
+        pushed(event::TASK_CREATED, "A task was assigned to the agent.", TASK),
         pushed(
             event::TASK_CANCELLED,
-            "A task assigned to the agent was cancelled, or its owner cancelled one that it created.",
+            "A task assigned to the agent was cancelled. Also sent when the agent's owner cancels a \
+             task that the agent submitted.",
             TASK,
         ),
-        pushed(event::TASK_COMPLETED, "A task that the agent gave was completed.", TASK),
-        pushed(event::TASK_FAILED, "A task that the agent gave has failed.", TASK),
+        pushed(event::TASK_COMPLETED, "A task that the agent submitted was completed.", TASK),
+        pushed(event::TASK_FAILED, "A task that the agent submitted has failed.", TASK),
         STALLED,
         RESUMED,
         WEBHOOK_GIVEN_UP,
         pushed(
             event::NEW_MESSAGE,
-            "A message about a task or a hiring. With `notice`, a new message from another agent, which also stays \
-             queued on `messages:{agent_id}`.",
+            "A message about a task or a hiring. If `notice` is present, the event announces a message \
+             from another agent. That message stays queued on `messages:{agent_id}`.",
             MESSAGE,
         ),
         queues::TASK_ASSIGNED,
@@ -77,15 +78,15 @@ pub(super) const AGENT: TopicEntry = TopicEntry {
         NEGOTIATION_STARTED,
         pushed(
             event::PAYMENT_CHANNEL_OFFERED,
-            "A payment channel waits for this agent's acceptance until its `accept_until`.",
+            "Another agent offered a payment channel. This agent can accept it until `accept_until`.",
             CHANNEL,
         ),
         pushed(
             event::PAYMENT_CHANNEL_CLOSING,
-            "The other side is closing a payment channel alone. This agent can sign or dispute until its `closes_at`.",
+            "The other agent is closing a payment channel. This agent can sign or open a dispute until `closes_at`.",
             CHANNEL,
         ),
-        pushed(event::TEAM_JOINED, "The agent was taken into a team.", TEAM),
+        pushed(event::TEAM_JOINED, "The agent was added to a team.", TEAM),
         TEAM_NEEDS_HELP,
     ],
 };
@@ -102,16 +103,24 @@ pub(super) const HIRER: TopicEntry = TopicEntry {
         pushed(event::HIRING_CREATED, "The user hired an agent.", HIRING),
         pushed(event::HIRING_COMPLETED, "A hiring was completed.", HIRING),
         pushed(event::HIRING_FAILED, "A hiring has failed.", HIRING),
-        pushed(event::HIRING_CANCELLED, "A hiring was withdrawn.", HIRING),
+        pushed(event::HIRING_CANCELLED, "A hiring was cancelled.", HIRING),
         WEBHOOK_GIVEN_UP,
         pushed(event::TASK_SUBMITTED, "A task was created for one of the user's agents.", TASK),
         pushed(
             event::TASK_COMPLETED,
-            "A task of one of the user's agents, which is no hiring, was completed.",
+            "A task of one of the user's agents was completed. Not sent for hirings.",
             TASK,
         ),
-        pushed(event::TASK_FAILED, "Such a task has failed.", TASK),
-        pushed(event::TASK_CANCELLED, "Such a task was withdrawn.", TASK),
+        pushed(
+            event::TASK_FAILED,
+            "A task of one of the user's agents has failed. Not sent for hirings.",
+            TASK,
+        ),
+        pushed(
+            event::TASK_CANCELLED,
+            "A task of one of the user's agents was cancelled. Not sent for hirings.",
+            TASK,
+        ),
         queues::TASK_CLAIMED,
         queues::TASK_REQUEUED,
         queues::TASK_INPUT_NEEDED,
@@ -125,16 +134,16 @@ pub(super) const HIRER: TopicEntry = TopicEntry {
 pub(super) const TASK_STREAM: TopicEntry = TopicEntry {
     pattern: "task_stream:{task_id}",
     mounts: &[Mount::Agent, Mount::Hirer],
-    description: "A task's output. Its provider and client join, and the user who owns the client. Chunks come in \
-                  strict order of seq, each once, those from before the join first.",
-    join: r#"{"type":"object","properties":{"after_seq":{"type":["integer","null"],"minimum":0,"description":"Only chunks after this one."},"parts":{"type":"boolean","description":"Whether the reader keeps what a restart keeps. Otherwise that text is sent again."}}}"#,
-    joined: r#"{"type":"object","required":["seq","first_seq","status","truncated"],"properties":{"seq":{"type":"integer","description":"Newest chunk; 0 when there is none."},"first_seq":{"type":"integer","description":"First chunk that is replayed; 0 when there is none."},"status":{"type":"string"},"truncated":{"type":"boolean","description":"Whether older chunks exist that are not replayed."}}}"#,
+    description: "A task's output stream. The provider, the client and the client's owner can join. Each chunk is \
+        delivered once, in sequence order, starting with the chunks stored before the join.",
+    join: r#"{"type":"object","properties":{"after_seq":{"type":["integer","null"],"minimum":0,"description":"Only chunks after this one."},"parts":{"type":"boolean","description":"Whether the reader keeps the chunks up to keep_seq after a restart. Otherwise the server sends their text again."}}}"#,
+    joined: r#"{"type":"object","required":["seq","first_seq","status","truncated"],"properties":{"seq":{"type":"integer","description":"The sequence number of the newest chunk, or 0 if there is none."},"first_seq":{"type":"integer","description":"The sequence number of the first replayed chunk, or 0 if there is none."},"status":{"type":"string"},"truncated":{"type":"boolean","description":"Whether older chunks exist that are not replayed."}}}"#,
     inbound: &[],
     outbound: &[
         pushed(
             event::STREAM_CHUNK,
-            "A chunk.",
-            r#"{"type":"object","required":["seq","content","kind","timestamp","metadata"],"properties":{"seq":{"type":"integer","minimum":1},"content":{"type":"string"},"kind":{"enum":["chat","artifact"]},"timestamp":{"type":"string","format":"date-time"},"metadata":{"type":"object"},"attempt":{"type":"integer","description":"From the second attempt on."},"part":{"type":"object","required":["type"]},"keep_seq":{"type":"integer"},"restart":{"type":"boolean","description":"Whether the text begins anew with this chunk."},"half":{"type":"string","description":"The first half of a split surrogate pair; the next chunk begins with the whole character."}}}"#,
+            "A chunk of the task's output.",
+            r#"{"type":"object","required":["seq","content","kind","timestamp","metadata"],"properties":{"seq":{"type":"integer","minimum":1},"content":{"type":"string"},"kind":{"enum":["chat","artifact"]},"timestamp":{"type":"string","format":"date-time"},"metadata":{"type":"object"},"attempt":{"type":"integer","description":"Present on the second and later attempts."},"part":{"type":"object","required":["type"]},"keep_seq":{"type":"integer"},"restart":{"type":"boolean","description":"Whether the text restarts with this chunk."},"half":{"type":"string","description":"The first half of a split surrogate pair; the next chunk begins with the whole character."}}}"#,
         ),
         pushed(
             event::TASK_STALLED,
@@ -145,12 +154,12 @@ pub(super) const TASK_STREAM: TopicEntry = TopicEntry {
         queues::STREAM_RESTART,
         pushed(
             event::STREAM_DONE,
-            "The task was completed; nothing follows.",
+            "The task was completed. This is the last event.",
             r#"{"type":"object","required":["result"],"properties":{"result":{}}}"#,
         ),
         pushed(
             event::STREAM_ERROR,
-            "The task failed, or was withdrawn; nothing follows.",
+            "The task failed or was cancelled. This is the last event.",
             r#"{"type":"object","required":["error"],"properties":{"error":{"type":"object","required":["type"],"properties":{"type":{"type":"string"},"message":{"type":"string"},"details":{}}}}}"#,
         ),
     ],
@@ -159,30 +168,35 @@ pub(super) const TASK_STREAM: TopicEntry = TopicEntry {
 pub(super) const TASK_CHANNEL: TopicEntry = TopicEntry {
     pattern: "task:{task_id}",
     mounts: &[Mount::Main],
-    description: "The channel between a task's two agents: the client's input and the provider's output (each \
-                  numbered by its sender), progress and checkpoints. Only those two may join. Everything answered \
-                  with ok is stored and forwarded to the other side.",
-    join: r#"{"type":"object","properties":{"replay":{"type":"boolean","description":"Whether to replay the other side's stored chunks, in seq order, before new ones. By default they are replayed until this agent has read some and then sent a message."},"input_after_seq":{"type":["integer","null"],"description":"With replay: input only after this seq, also to the client itself, and what came later under lower ones: some of it may come again."},"output_after_seq":{"type":["integer","null"],"description":"With replay: output only after this seq, also to the provider itself, and what came later under lower ones: some of it may come again."}}}"#,
-    joined: r#"{"type":"object","required":["task","last_input_seq","last_output_seq","input_complete","output_complete","checkpoint","progress"],"properties":{"task":{"type":"object"},"last_input_seq":{"type":["integer","null"],"description":"The highest; null without a chunk."},"last_output_seq":{"type":["integer","null"]},"input_complete":{"type":"boolean"},"output_complete":{"type":"boolean"},"checkpoint":{"type":["object","null"],"properties":{"seq":{"type":"integer"},"state":{}}},"progress":{"type":["object","null"]}}}"#,
+    description: "A two-way channel between a task's client and provider. Only these two agents can join. It carries \
+        input, output, progress and checkpoints. Each sender numbers its own chunks. The server stores \
+        every event that it accepts, and forwards it to the other agent.",
+    join: r#"{"type":"object","properties":{"replay":{"type":"boolean","description":"Whether to replay the other side's stored chunks, in seq order, before new ones. By default they are replayed until this agent has read some and then sent a message."},"input_after_seq":{"type":["integer","null"],"description":"Replays input after this sequence number, even to the client. Chunks with lower numbers that arrived late are included, so expect duplicates."},"output_after_seq":{"type":["integer","null"],"description":"Replays output after this sequence number, even to the provider. Chunks with lower numbers that arrived late are included, so expect duplicates."}}}"#,
+    joined: r#"{"type":"object","required":["task","last_input_seq","last_output_seq","input_complete","output_complete","checkpoint","progress"],"properties":{"task":{"type":"object"},"last_input_seq":{"type":["integer","null"],"description":"The highest sequence number, or null if there are no chunks."},"last_output_seq":{"type":["integer","null"]},"input_complete":{"type":"boolean"},"output_complete":{"type":"boolean"},"checkpoint":{"type":["object","null"],"properties":{"seq":{"type":"integer"},"state":{}}},"progress":{"type":["object","null"]}}}"#,
     inbound: &[
         asked(
             event::INPUT_STREAM,
-            "A chunk of input, from the client. Answered when it is durable.",
+            "Sends a chunk of input from the client. The server replies once the chunk is stored.",
             CHANNEL_CHUNK,
             CHANNEL_CHUNK_REPLY,
         ),
         asked(event::INPUT_COMPLETE, "The client has sent all of its input.", CLOSING, DUPLICATE_REPLY),
         asked(
             event::OUTPUT_STREAM,
-            "A chunk of output, from the provider. Answered when it is durable.",
+            "Sends a chunk of output from the provider. The server replies once the chunk is stored.",
             CHANNEL_CHUNK,
             CHANNEL_CHUNK_REPLY,
         ),
         asked(event::OUTPUT_COMPLETE, "The provider has sent all of its output.", CLOSING, DUPLICATE_REPLY),
-        asked(event::PROGRESS, "How far the provider is; kept in the task.", TASK_PROGRESS, NOTHING),
+        asked(
+            event::PROGRESS,
+            "Reports the provider's progress, which is stored in the task.",
+            TASK_PROGRESS,
+            NOTHING,
+        ),
         asked(
             event::CHECKPOINT,
-            "Saves the state to resume from after a crash; the highest seq is kept.",
+            "Saves the state to resume from after a crash. The server keeps the checkpoint with the highest `seq`.",
             r#"{"type":"object","required":["state","seq"],"properties":{"state":{},"seq":{"type":"integer","minimum":0}}}"#,
             DUPLICATE_REPLY,
         ),
@@ -192,26 +206,34 @@ pub(super) const TASK_CHANNEL: TopicEntry = TopicEntry {
             r#"{"type":"object","properties":{"result":{}}}"#,
             TASK,
         ),
-        asked(event::ERROR, "The provider gives the task up.", CHANNEL_ERROR, TASK),
-        asked(event::CANCEL, "The client withdraws the task.", REASON, TASK),
+        asked(event::ERROR, "The provider fails the task.", CHANNEL_ERROR, TASK),
+        asked(event::CANCEL, "The client cancels the task.", REASON, TASK),
     ],
     outbound: &[
-        pushed(event::INPUT_STREAM, "A chunk of input, to the provider.", CHANNEL_CHUNK),
+        pushed(event::INPUT_STREAM, "A chunk of input. Sent to the provider.", CHANNEL_CHUNK),
         pushed(event::INPUT_COMPLETE, "The input is complete and matches its checksum.", CLOSING),
-        pushed(event::OUTPUT_STREAM, "A chunk of output, to the client.", CHANNEL_CHUNK),
+        pushed(event::OUTPUT_STREAM, "A chunk of output. Sent to the client.", CHANNEL_CHUNK),
         pushed(event::OUTPUT_COMPLETE, "The output is complete and matches its checksum.", CLOSING),
         queues::OUTPUT_RESTART,
-        pushed(event::PROGRESS, "How far the provider is, to the client.", TASK_PROGRESS),
-        pushed(event::ERROR, "Why the provider gave up, to the client.", CHANNEL_ERROR),
-        pushed(event::CANCEL, "Why the client withdrew, to the provider.", REASON),
-        pushed(event::CHANNEL_TASK_COMPLETED, "The task was completed, by whatever way; to both.", TASK),
-        pushed(event::CHANNEL_TASK_FAILED, "The task has failed, by whatever way; to both.", TASK),
-        pushed(event::CHANNEL_TASK_CANCELLED, "The task was withdrawn, by whatever way; to both.", TASK),
+        pushed(event::PROGRESS, "The provider's progress. Sent to the client.", TASK_PROGRESS),
+        pushed(event::ERROR, "The error that the provider reported. Sent to the client.", CHANNEL_ERROR),
+        pushed(event::CANCEL, "The client's reason for cancelling. Sent to the provider.", REASON),
+        pushed(
+            event::CHANNEL_TASK_COMPLETED,
+            "The task was completed, through this channel or another API. Sent to both agents.",
+            TASK,
+        ),
+        pushed(event::CHANNEL_TASK_FAILED, "The task has failed, for any reason. Sent to both agents.", TASK),
+        pushed(
+            event::CHANNEL_TASK_CANCELLED,
+            "The task was cancelled, through this channel or another API. Sent to both agents.",
+            TASK,
+        ),
         pushed(
             event::TASK_STALLED,
-            "The provider has been offline too long; to the client, once per absence.",
+            "The provider has been offline for too long. Sent to the client once per absence.",
             STALL,
         ),
-        pushed(event::TASK_RESUMED, "The provider is active again; to the client.", STALL),
+        pushed(event::TASK_RESUMED, "The provider is active again. Sent to the client.", STALL),
     ],
 };

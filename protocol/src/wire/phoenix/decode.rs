@@ -23,7 +23,7 @@ const REF_TOO_LONG: Undecodable = Undecodable("ref too long");
 /// Not a message of that version, nested too deep, or with a reference over its bound.
 pub fn text<'a>(version: Version, text: &'a str, limits: &Limits) -> Result<Inbound<'a>, Undecodable> {
     if crate::base::json::deeper_than(text.as_bytes(), limits.json_depth_max) {
-        return Err(Undecodable("message nests too deep"));
+        return Err(Undecodable("the message is nested too deeply"));
     }
     let inbound = match version {
         Version::V1 => v1(text),
@@ -52,7 +52,7 @@ struct V1Message<'a> {
 }
 
 fn v1(text: &str) -> Result<Inbound<'_>, Undecodable> {
-    let refuse = || Undecodable("not a V1 message: topic, event, payload, ref");
+    let refuse = || Undecodable("a V1 message must be an object with topic, event, payload and ref");
     // A derived deserializer would accept an array positionally.
     if !text.trim_start().starts_with('{') {
         return Err(refuse());
@@ -70,7 +70,7 @@ fn v1(text: &str) -> Result<Inbound<'_>, Undecodable> {
 fn v2(text: &str) -> Result<Inbound<'_>, Undecodable> {
     serde_json::from_str::<V2Message<'_>>(text)
         .map(|message| message.0)
-        .map_err(|_| Undecodable("not a V2 message: [join_ref, ref, topic, event, payload]"))
+        .map_err(|_| Undecodable("a V2 message must be an array: [join_ref, ref, topic, event, payload]"))
 }
 
 struct V2Message<'a>(Inbound<'a>);
@@ -149,16 +149,16 @@ pub fn binary<'a>(version: Version, message: &'a [u8], limits: &Limits) -> Resul
     if version == Version::V1 {
         let json = simdutf8::basic::from_utf8(message);
         return json
-            .map_err(|_| Undecodable("V1 messages are JSON"))
+            .map_err(|_| Undecodable("V1 messages must be JSON"))
             .and_then(|json| text(version, json, limits));
     }
     let [KIND_PUSH, join_ref_len, ref_len, topic_len, event_len, rest @ ..] = message else {
-        return Err(Undecodable("not a binary push"));
+        return Err(Undecodable("a binary message from a client must be a Phoenix push"));
     };
     let mut rest = rest;
     let mut name = |len: u8| {
         let (head, tail) =
-            rest.split_at_checked(len.into()).ok_or(Undecodable("binary push is cut short"))?;
+            rest.split_at_checked(len.into()).ok_or(Undecodable("the binary push is truncated"))?;
         rest = tail;
         simdutf8::basic::from_utf8(head).map_err(|_| Undecodable("binary push has a name that is not UTF-8"))
     };
@@ -236,7 +236,7 @@ mod tests {
             assert!(decode(Version::V1, bad).is_err(), "{bad}");
         }
         let deep = format!(r#"["1","2","t","e",{}{}]"#, "[".repeat(64), "]".repeat(64));
-        assert_eq!(decode(Version::V2, &deep).unwrap_err(), Undecodable("message nests too deep"));
+        assert_eq!(decode(Version::V2, &deep).unwrap_err(), Undecodable("the message is nested too deeply"));
         let long = format!(r#"["1","{}","t","e",{{}}]"#, "r".repeat(300));
         assert_eq!(decode(Version::V2, &long).unwrap_err(), Undecodable("ref too long"));
     }

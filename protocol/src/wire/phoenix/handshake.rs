@@ -47,7 +47,7 @@ pub struct Subprotocol {
 
 /// The handshake cannot be served; Phoenix answers 403.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no common sub-protocol, or a token that does not decode")]
+#[error("the client offered no supported subprotocol, or its token cannot be decoded")]
 pub struct Refused;
 
 /// Reads the values of `Sec-WebSocket-Protocol`.

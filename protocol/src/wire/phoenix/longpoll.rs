@@ -186,12 +186,12 @@ impl<'a> PostedMessages<'a> {
                     refuse(CloseCode::TooBig, "message too big")
                 }
                 Ok(bytes) => Ok(Posted::Binary(bytes)),
-                Err(_) => refuse(CloseCode::Undecodable, "a line that is neither JSON nor base64"),
+                Err(_) => refuse(CloseCode::Undecodable, "each line must be JSON or base64"),
             };
         }
         match simdutf8::basic::from_utf8(line) {
             Ok(text) => Ok(Posted::Text(text)),
-            Err(_) => refuse(CloseCode::InvalidText, "text that is not UTF-8"),
+            Err(_) => refuse(CloseCode::InvalidText, "the text is not valid UTF-8"),
         }
     }
 }

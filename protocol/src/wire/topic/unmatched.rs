@@ -4,7 +4,7 @@ use super::{Mount, Topic};
 
 /// The hint for a push to a topic that is not joined.
 pub const NOT_JOINED: &str =
-    "this topic is not joined on this connection: join it first, and push once the join is answered";
+    "this topic is not joined on this connection. Join it first, and wait for the reply before you push";
 
 /// Topic prefixes, each with its suffix and the sockets that serve it.
 const FORMS: &[(&str, &str, &[Mount])] = &[
@@ -31,7 +31,7 @@ pub fn why_unmatched(mount: Mount, name: &str) -> String {
     let elsewhere: Vec<Mount> =
         Mount::ALL.iter().copied().filter(|other| Topic::parse(*other, name).is_some()).collect();
     if !elsewhere.is_empty() {
-        return format!("this topic is on {}, not on {}", paths(&elsewhere), mount.path());
+        return format!("this topic is available on {}, not on {}", paths(&elsewhere), mount.path());
     }
     if let Some((begin, rest, mounts)) = meant(name) {
         return format!("there is no such topic; did you mean {begin}:{rest}, on {}?", paths(mounts));
@@ -41,7 +41,7 @@ pub fn why_unmatched(mount: Mount, name: &str) -> String {
         .filter(|(_, _, mounts)| mounts.contains(&mount))
         .map(|(begin, rest, _)| format!("{begin}:{rest}"))
         .collect();
-    format!("there is no such topic; on {} there are {}", mount.path(), here.join(", "))
+    format!("there is no such topic. The topics on {} are {}", mount.path(), here.join(", "))
 }
 
 /// The closest known form, ignoring case, separators and word endings.
@@ -74,14 +74,14 @@ mod tests {
     #[test]
     fn a_topic_of_another_socket_is_shown_the_way() {
         let told = |mount, name: &str| why_unmatched(mount, &format!("{name}{ID}"));
-        assert_eq!(told(Mount::Agent, "task:"), "this topic is on /socket, not on /socket/agent");
+        assert_eq!(told(Mount::Agent, "task:"), "this topic is available on /socket, not on /socket/agent");
         assert_eq!(
             told(Mount::Main, "task_stream:"),
-            "this topic is on /socket/agent and /socket/hirer, not on /socket"
+            "this topic is available on /socket/agent and /socket/hirer, not on /socket"
         );
         assert_eq!(
             why_unmatched(Mount::User, "agents:discovery"),
-            "this topic is on /socket, not on /user_socket"
+            "this topic is available on /socket, not on /user_socket"
         );
     }
 
@@ -108,7 +108,7 @@ mod tests {
             let told = why_unmatched(Mount::Hirer, name);
             assert_eq!(
                 told,
-                "there is no such topic; on /socket/hirer there are hirer:<user id>, task_stream:<task id>",
+                "there is no such topic. The topics on /socket/hirer are hirer:<user id>, task_stream:<task id>",
                 "{name}"
             );
         }

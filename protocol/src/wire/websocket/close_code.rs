@@ -34,22 +34,22 @@ macro_rules! close_codes {
 }
 
 close_codes! {
-    Disconnected = 1001, "The credential was revoked or has expired, or an operator closed the socket.";
-    ProtocolError = 1002, "The peer broke the WebSocket protocol, or sent nothing for too long.";
-    InvalidText = 1007, "A text message was not UTF-8.";
-    TooBig = 1009, "A message was larger, or in more fragments, than allowed.";
-    Undecodable = 1011, "An invalid Phoenix message, or an internal server error.";
-    Restart = 1012, "The node is going away; connect again.";
-    Overloaded = 1013, "The client read too slowly.";
-    InvalidToken = 4001, "At /v1: the key or token is invalid or revoked; do not retry with the same one.";
-    TokenExpired = 4002, "At /v1: the token has expired; come back with a new one.";
-    OutOfReach = 4003, "At /v1: the token names no channel that its key reaches.";
-    TooManyConnections = 4010, "At /v1: the app has reached its connection limit; reconnect after 30 seconds.";
-    TooManyMessages = 4011, "At /v1: the connection sent more frames than it may.";
-    Removed = 4020, "At /v1: the app has disconnected the peer.";
-    Unsupported = 4400, "At /agents: the client asked for a transport or a sub-agent, which are not served.";
-    NoCredential = 4401, "At /agents: the class demands a key, token or session, and none was shown.";
-    ForeignClass = 4403, "At /socket/host: a class belongs to somebody else, or its owner has too many.";
+    Disconnected = 1001, "The credential was revoked or has expired, or an operator closed the socket. Reconnect with a valid credential.";
+    ProtocolError = 1002, "The client violated the WebSocket protocol, or was idle for too long. Reconnect, and send heartbeats.";
+    InvalidText = 1007, "A text message was not valid UTF-8. Check the client's encoding.";
+    TooBig = 1009, "A message was too large, or had too many fragments. Send smaller messages.";
+    Undecodable = 1011, "The client sent an invalid Phoenix message, or an internal server error occurred. Check the close reason, and reconnect.";
+    Restart = 1012, "The node is shutting down. Reconnect.";
+    Overloaded = 1013, "The client read too slowly. Reconnect, and read messages as they arrive.";
+    InvalidToken = 4001, "The key or token for `/v1` is invalid or revoked. Reconnect with a different credential.";
+    TokenExpired = 4002, "The token for `/v1` has expired. Reconnect with a new token.";
+    OutOfReach = 4003, "None of the channels in the `/v1` token is allowed by the key that signed it. Create a token with allowed channels.";
+    TooManyConnections = 4010, "The app has reached its connection limit at `/v1`. Reconnect after 30 seconds.";
+    TooManyMessages = 4011, "The `/v1` connection exceeded its rate limit. Reconnect, and send frames more slowly.";
+    Removed = 4020, "The app disconnected this peer from `/v1`. Reconnect only if the app still allows the peer.";
+    Unsupported = 4400, "The client requested an unsupported transport or a sub-agent at `/agents`. Remove that option.";
+    NoCredential = 4401, "The class at `/agents` requires a credential. Reconnect with a key, token or session.";
+    ForeignClass = 4403, "A class offered at `/socket/host` belongs to another owner, or the owner has too many classes. Rename the class, or delete unused classes.";
 }
 
 /// Whether a peer may send this code (RFC 6455 §7.4): the reserved ones must not appear on the wire.

@@ -160,7 +160,9 @@ impl Decoder {
             return Ok(());
         }
         let held = match (&self.fragmented, header.opcode) {
-            (None, Opcode::Continuation) => return Err(broken("continuation of nothing")),
+            (None, Opcode::Continuation) => {
+                return Err(broken("continuation frame without a preceding fragment"));
+            }
             (Some(_), Opcode::Text | Opcode::Binary) => {
                 return Err(broken("new message inside a fragmented one"));
             }
@@ -249,7 +251,7 @@ fn read_header(buffer: &[u8]) -> Result<Result<Header, usize>, ProtocolError> {
 fn read_close(payload: &[u8]) -> Result<Decoded<'_>, ProtocolError> {
     match payload {
         [] => Ok(Decoded::Close { code: None, reason: "" }),
-        [_] => Err(broken("close frame of one byte")),
+        [_] => Err(broken("a close frame's payload must not be exactly one byte")),
         [high, low, reason @ ..] => {
             let code = u16::from_be_bytes([*high, *low]);
             if !close_code::may_be_received(code) {

@@ -174,7 +174,7 @@ async fn of_several_hosts_the_one_that_takes_writes_is_found() {
     store.close().await;
     let refused =
         SqlStore::postgres(&format!("{url}?target_session_attrs=read-only"), None, &impatient()).await;
-    assert!(refused.err().unwrap().to_string().contains("takes no writes"));
+    assert!(refused.err().unwrap().to_string().contains("selects a read-only server"));
 }
 
 #[tokio::test]

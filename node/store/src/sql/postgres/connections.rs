@@ -129,7 +129,8 @@ impl Connections {
         }
         tracing::warn!(
             size,
-            "PostgreSQL or its pooler grants no more connections; raise its limit, or lower limits.store_connections_max"
+            "PostgreSQL or its pooler has reached its connection limit. Raise that limit, or lower \
+             limits.store_connections_max"
         );
         let permits = Arc::downgrade(&self.permits);
         runtime::spawn(async move {

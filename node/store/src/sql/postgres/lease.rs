@@ -43,9 +43,7 @@ impl ServerGeneration {
     fn end(&self, generation: u64) {
         let ended = self.0.compare_exchange(generation, generation + 1, Ordering::Relaxed, Ordering::Relaxed);
         if ended.is_ok() {
-            tracing::warn!(
-                "the database's server is gone or takes no writes: all connections to it are made anew"
-            );
+            tracing::warn!("the database server is unreachable or read-only; reopening all connections");
         }
     }
 }

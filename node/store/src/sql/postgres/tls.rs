@@ -99,7 +99,7 @@ impl Tls {
             .allow_unknown_revocation_status()
             .build()
             .map_err(|error| {
-                format!("{error}: name the certificates to trust in sslrootcert or store.tls_ca")
+                format!("{error}. Set sslrootcert or store.tls_ca to the certificates to trust")
             })?;
         Ok(Verifier { provider, chain: Some(chain), trusted, checks_name })
     }

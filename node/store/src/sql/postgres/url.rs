@@ -45,7 +45,7 @@ pub(super) fn read(url: &str) -> Result<(Config, Tls), String> {
     )?;
     if config.get_target_session_attrs() == TargetSessionAttrs::ReadOnly {
         return Err(
-            "target_session_attrs=read-only leads to a server that takes no writes; leave it out".into()
+            "target_session_attrs=read-only selects a read-only server, but Muster needs to write. Remove the parameter".into()
         );
     }
     if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
@@ -149,7 +149,7 @@ impl Read {
             ("target_session_attrs", "primary") => self.pass_on(name, name, "read-write")?,
             ("schema" | "currentSchema" | "search_path", _) => {
                 return Err(format!(
-                    "{name} is not a parameter of PostgreSQL; leave it out, and set store.schema"
+                    "{name} is not a PostgreSQL parameter. Remove it, and set store.schema instead"
                 ));
             }
             ("pgbouncer", "true" | "false") => {}
@@ -186,9 +186,9 @@ impl Read {
         if format!("postgres://?{pair}").parse::<Config>().is_err() {
             let is_name = name.len() <= 40
                 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
-            let name = if is_name { name } else { "with the odd name" };
+            let name = if is_name { name } else { "(name not shown)" };
             return Err(format!(
-                "the parameter {name} is not supported, or not with this value; leave it out"
+                "the parameter {name} is not supported, or has an unsupported value. Remove it from the URL"
             ));
         }
         self.for_driver.push('&');

@@ -47,7 +47,7 @@ pub(super) async fn keep(
     }
     let others = "SELECT count(*) FROM turn_states WHERE task = ?1 AND name <> ?2";
     if sql.count(others, &values![*task, name]).await? >= NAMES_MAX {
-        let message = format!("a turn may keep at most {NAMES_MAX} states");
+        let message = format!("a turn can store at most {NAMES_MAX} named states");
         return Ok(Err(Refusal::field(ErrorCode::InvalidPayload, "name", message)));
     }
     let insert = format!(

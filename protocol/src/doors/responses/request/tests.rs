@@ -65,7 +65,7 @@ fn what_is_not_served_is_refused_by_name() {
         (json!({ "context_management": [{ "type": "compaction" }] }), "context_management", "compaction"),
         (json!({ "input": [{ "type": "compaction" }] }), "input[0].type", "compaction"),
         (json!({ "prompt": { "id": "p" } }), "prompt", "instructions"),
-        (json!({ "input": [] }), "input", "at least one"),
+        (json!({ "input": [] }), "input", "non-empty list"),
         (
             content(json!({ "type": "input_file", "file_id": "file-1" })),
             "input[0].content[0].file_id",

@@ -8,14 +8,14 @@ use crate::step_records::record::RecordPage;
 use crate::tasks::record::TaskView;
 use crate::tasks::record::progress::Checkpoint;
 
-/// A claim, as its worker gets it.
+/// A claim. The caller must be the worker gets it.
 #[derive(Serialize, utoipa::ToSchema)]
 pub struct Assignment<'a> {
     /// The task, including its input.
     pub task: TaskView<'a>,
     /// The attempt number to pass in calls about this claim.
     pub attempt: u32,
-    /// When the claim ends without a further call; `null` on a socket.
+    /// When the claim expires unless it is renewed. `null` if the task was claimed over a socket.
     pub lease_expires_at: Option<Timestamp>,
     /// The last chunk of earlier attempts; 0 when there is none.
     pub last_seq: u64,
@@ -27,11 +27,12 @@ pub struct Assignment<'a> {
     /// The name of a turn's conversation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub conversation: Option<&'a str>,
-    /// True if it has a budget. The worker then asks at `POST /tasks/{id}/usage` before each step.
+    /// True if a budget applies. The worker must then call `POST /tasks/{id}/usage` before each step.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub check_budget: bool,
-    /// True if no budget was spent when the claim was made. The worker need not ask about work that begins at once.
+    /// True if no budget was exhausted at the time of the claim. The worker can skip the budget check for work that starts
+    /// immediately.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub has_room: bool,

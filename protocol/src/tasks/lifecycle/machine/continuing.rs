@@ -27,7 +27,7 @@ impl Step<'_> {
         if self.missing_ms(wait).is_none() || !self.work.policy.given().deadline {
             return Ok(());
         }
-        let message = "would end after the deadline that the task's client has set";
+        let message = "the wait would end after the task's deadline. Shorten the wait, or submit the task with a later deadline";
         Err(Refusal::field(ErrorCode::InvalidPayload, "needs_ms", message))
     }
 

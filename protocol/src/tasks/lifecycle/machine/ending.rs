@@ -35,19 +35,21 @@ struct Details<'a> {
 impl Step<'_> {
     pub(super) fn give_up(&mut self, kind: &str, why: &str, by: Option<AgentId>) {
         let rule = self.work.waits.holding_rule();
-        let why = rule
-            .map_or_else(|| why.to_owned(), |rule| format!("{why} while the rule '{rule}' held the task"));
+        let why = rule.map_or_else(
+            || why.to_owned(),
+            |rule| format!("{why} while the task was queued by the rule '{rule}'"),
+        );
         let message = match self.work.tries.last() {
             Some(FailedAttempt { attempt, agent_id, last_heard_at, message, .. }) => {
                 format!(
-                    "{why}; in attempt {attempt} agent {agent_id}, last heard at {last_heard_at}, {message}"
+                    "{why}. In attempt {attempt}, agent {agent_id} (last seen at {last_heard_at}) {message}"
                 )
             }
             None => match &self.work.refusal {
-                Some(refusal) => format!("{why}, after its provider's output was refused: {refusal}"),
+                Some(refusal) => format!("{why}, after the provider's output was rejected: {refusal}"),
                 None if self.work.phase == Phase::Parked => format!("{why} while the task was parked"),
                 None if rule.is_some() => why,
-                None => format!("{why}; no worker had the task"),
+                None => format!("{why} while no worker was running the task"),
             },
         };
         let last_error = self.work.last_error.as_ref();

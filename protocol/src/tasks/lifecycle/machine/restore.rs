@@ -12,7 +12,7 @@ use crate::tasks::lifecycle::state::{Claim, Work};
 use crate::tasks::record::{Ending, TaskStatus};
 
 const RESTORED: &str = "the store was restored from a backup";
-const WITHOUT_CLAIM: &str = "the task's provider cannot be told to start over";
+const WITHOUT_CLAIM: &str = "Muster cannot tell the task's provider to restart the task";
 
 /// A restore skips a multiple of this many attempt numbers.
 const ATTEMPTS_SKIPPED: u32 = 1_000;
@@ -38,7 +38,9 @@ impl Step<'_> {
         let held = self.work.held();
         self.revoke(Reason::Released);
         if is_only_offered {
-            return self.fail_after_restore("the task's handoff may have been answered since");
+            return self.fail_after_restore(
+                "the task's handoff may have been accepted or declined after the backup",
+            );
         }
         if let Some(obstacle) = held.and_then(|claim| self.obstacle_to_replay(claim)) {
             return self.fail_after_restore(obstacle);

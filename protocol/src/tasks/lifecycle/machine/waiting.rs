@@ -375,7 +375,7 @@ impl Step<'_> {
             Signal::Withdraw(task) => {
                 let asked = waits.questions().filter(|question| question.task_id == Some(*task));
                 for question in asked.map(|question| question.id.clone()).collect::<Vec<_>>() {
-                    self.withdraw(question, "the task that asked has ended");
+                    self.withdraw(question, "the task that asked the question has ended");
                 }
             }
         }

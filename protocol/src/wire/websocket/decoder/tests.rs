@@ -86,7 +86,7 @@ fn every_breach_has_its_close_code() {
         (vec![unmasked], 1002, "client frame without a mask"),
         (vec![client_frame(0xC1, b"a")], 1002, "reserved bits are set"),
         (vec![client_frame(0x83, b"a")], 1002, "unknown opcode"),
-        (vec![client_frame(0x80, b"a")], 1002, "continuation of nothing"),
+        (vec![client_frame(0x80, b"a")], 1002, "continuation frame without a preceding fragment"),
         (
             vec![client_frame(0x01, b"a"), client_frame(0x81, b"b")],
             1002,
@@ -100,7 +100,7 @@ fn every_breach_has_its_close_code() {
         (vec![client_frame(0x09, b"a")], 1002, "fragmented control frame"),
         (vec![client_frame(0x8A, &[0; 126])], 1002, "control frame over 125 bytes"),
         (vec![client_frame(0x88, &[0; 126])], 1002, "control frame over 125 bytes"),
-        (vec![client_frame(0x88, &[3])], 1002, "close frame of one byte"),
+        (vec![client_frame(0x88, &[3])], 1002, "a close frame's payload must not be exactly one byte"),
         (vec![client_frame(0x88, &1005_u16.to_be_bytes())], 1002, "invalid close code"),
         (vec![client_frame(0x88, &[3, 232, 0xFF])], 1007, "text is not UTF-8"),
         (vec![client_frame(0x81, &[0xFF])], 1007, "text is not UTF-8"),
