@@ -68,7 +68,7 @@ test("a shared emitter's write goes to the only running step, and fails the task
   }
   const { end, text } = await withSteps("a");
   assert.deepEqual([end.action, text], ["complete", "3 tests failed"]);
-  assert.match((await withSteps("a", "b")).end.error.message, /cannot be assigned to a step/);
+  assert.match((await withSteps("a", "b")).end.error.message, /cannot determine which step/);
 });
 
 test("middleware that returns nothing keeps the outcome, and catches only failures", async () => {
@@ -116,6 +116,6 @@ test("a handler's uncaught errors and exits fail only its task, while others sti
     ["timer", "rejection", "subprocess", ...exits, "first"].map((message) => `tool true ${message}`),
     stderr,
   );
-  assert.match(stderr, /left running threw Error: listener.*Error: outside/s);
+  assert.match(stderr, /did not await threw Error: listener.*Error: outside/s);
   assert.equal(status, 1);
 });

@@ -150,7 +150,7 @@ class EncodingTest(unittest.TestCase):
             total: int
 
         self.check_kept([Local(1)], declared=declared_by("a", returning(list[Local])))
-        with self.assertRaisesRegex(Fatal, "name it in the function's annotation"):
+        with self.assertRaisesRegex(Fatal, "add the class to the function's return annotation"):
             encode_result("the result", Local(1))
 
     def test_each_reading_of_a_result_is_a_copy_of_its_own(self):
@@ -170,7 +170,10 @@ class EncodingTest(unittest.TestCase):
     def test_an_annotation_that_cannot_be_kept_is_refused_before_the_step_runs(self):
         for annotation in (Connection, "Connection", Connection | None, dict[str, list[Connection]]):
             for work in (returning(annotation), functools.partial(returning(annotation))):
-                with self.subTest(annotation), self.assertRaisesRegex(Fatal, "'a' would return a Connection"):
+                with (
+                    self.subTest(annotation),
+                    self.assertRaisesRegex(Fatal, "'a' is declared to return a Connection"),
+                ):
                     declared_by("a", work)
 
     def test_an_annotation_that_may_be_kept_is_not_refused(self):

@@ -207,7 +207,7 @@ class Values(unittest.TestCase):
             other: "Missing"  # noqa: F821
 
         for annotation in (threading.Thread, list[threading.Thread], Unresolved):
-            with self.assertRaisesRegex(TypeError, "the output of 't' cannot be checked"):
+            with self.assertRaisesRegex(TypeError, "the output of 't' cannot be validated"):
                 TaskType("t", Item, annotation)
         for annotation in (threading.Thread, Seeded, Annotated[int, range(3)], dict[int, str]):
             with without_pydantic(), self.assertRaisesRegex(TypeError, "install pydantic"):
@@ -227,7 +227,7 @@ class Handlers(unittest.TestCase):
             self.assertIsNone(declared_type("t", handler))
         with self.assertLogs("muster_agents") as logs:
             self.assertIsNone(declared_type("t", functools.wraps(needs_order)(lambda *args: None)))
-        self.assertIn("give worker.task a TaskType", logs.output[0])
+        self.assertIn("pass a TaskType to worker.task", logs.output[0])
 
     def test_annotations_are_read_from_any_kind_of_handler(self):
         class Service:
@@ -253,11 +253,11 @@ class Handlers(unittest.TestCase):
         def unresolved(task, order: "Missing"): ...  # noqa: F821
         def twice(task, order: Order): ...
 
-        with self.assertRaisesRegex(TypeError, "the input of 't' cannot be checked: name 'Missing'"):
+        with self.assertRaisesRegex(TypeError, "the input of 't' cannot be validated: name 'Missing'"):
             Worker().task("t")(unresolved)
-        with self.assertRaisesRegex(TypeError, "must take the task and its input"):
+        with self.assertRaisesRegex(TypeError, "must accept two arguments: the task and its input"):
             Worker().task(TaskType("t", Order))(lambda task: None)
-        with self.assertRaisesRegex(TypeError, "is no worker's handler"):
+        with self.assertRaisesRegex(TypeError, "is not a registered handler"):
             resolve(twice)
         with self.assertRaisesRegex(TypeError, "serves a and b"):
             resolve(Worker().task("b")(Worker().task("a")(twice)))

@@ -37,10 +37,7 @@ test("a token may have a line end or quotes around it, and an address a slash be
   ]) {
     assert.equal((await run(["ready"], { url })).status, "ready", JSON.stringify(url));
   }
-  assert.match(
-    await run(["user", "create", "Ada"], { token: "op_\u0001x" }),
-    /the token has characters that no token has/,
-  );
+  assert.match(await run(["user", "create", "Ada"], { token: "op_\u0001x" }), /the token contains invalid characters/);
 });
 
 test("capabilities are a list between commas, and found in any letter case", async () => {

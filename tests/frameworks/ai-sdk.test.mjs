@@ -213,8 +213,8 @@ test("a provider's errors fail the step, and no other try asks again", async () 
   const cases = [
     [() => Promise.reject(providerError(503)), 3, /status 503/],
     [() => Promise.reject(providerError(401)), 1, /status 401/],
-    [() => finish("error"), 1, /broke off/],
-    [() => ReadableStream.from(say("Half")), 3, /broke off/],
+    [() => finish("error"), 1, /response was interrupted/],
+    [() => ReadableStream.from(say("Half")), 3, /response was interrupted/],
     [() => new ReadableStream(), 1, /timeout/i, { timeout: 500 }],
   ];
   for (const [script, requests, message, settings] of cases) {
@@ -320,9 +320,9 @@ test("a summary can have a model of its own, and is refused without a memory, wi
     ["scripted", "small", "scripted"],
   );
   for (const [options, message] of [
-    [{ summary: true, memory: null }, /needs a memory/],
+    [{ summary: true, memory: null }, /requires a memory/],
     [{ summary: { keepTurns: 13 } }, /keepTurns <= afterTurns/],
-    [{ summary: true, prepareStep: () => ({}) }, /must name its summary's model/],
+    [{ summary: true, prepareStep: () => ({}) }, /needs an explicit model for summaries/],
   ])
     assert.match((await oneTurn({ turn: (world) => world.run(plainly(world), options) })).failure.message, message);
 });

@@ -238,7 +238,7 @@ describe("hooks of hosted agents", { concurrency: true }, () => {
     assert.deepEqual([messages(caller), caller.state], [["a\ufffd \\ud83d 😀"], "\ufffd"]);
     await caller.call("attempt", ["largest"]);
     assert.equal(messages(caller)[1].length, 1024 * 1024);
-    assert.deepEqual([caller.closes, lines("no link")], [[], []]);
+    assert.deepEqual([caller.closes, lines("no connection")], [[], []]);
   });
 
   test("messages come back whole at each size where the link's framing changes", async () => {

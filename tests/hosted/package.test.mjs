@@ -122,7 +122,7 @@ describe("the package muster-agents", { concurrency: true }, () => {
     await assert.rejects(world.host("agents.mjs", { env: { MUSTER_URL: "" } }), /Set MUSTER_URL/);
     await assert.rejects(
       world.host("agents.mjs", { env: { MUSTER_KEY: "wrong" } }),
-      /refuses this host: 403 the credential is unknown/,
+      /rejected this host: 403 the credential is unknown/,
     );
   });
 
@@ -136,7 +136,7 @@ describe("the package muster-agents", { concurrency: true }, () => {
     };
     await assert.rejects(hosted("a() { 1 + ; }"), /slip\.mjs:2:\d+/);
     await assert.rejects(hosted("@callable a() {}"), /with parentheses/);
-    await assert.rejects(hosted("static options = { access: 'credentials' };"), /Slip\.options\.access is/);
+    await assert.rejects(hosted("static options = { access: 'credentials' };"), /Slip\.options\.access must be/);
     const command = ["npx", "--call", `node ../../sdk/typescript/dist/cli.js ${temporary.file("slip.mjs")}; true`];
     const hosting = await hosted("static options = { acess: 'credential' };", {
       command,

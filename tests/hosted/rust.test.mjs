@@ -68,7 +68,7 @@ describe("the Rust library", { concurrency: 4 }, () => {
   test("an embedded host calls its agent and prints nothing; a refused one ends", async () => {
     for (const stdout of ["run 1\n", "run 2\n"])
       assert.deepEqual(await runExample("embedded", world.server, world.agent.key), { stdout, stderr: "" });
-    await assert.rejects(runExample("embedded", world.server, "unknown"), { code: 1, stderr: /refused the key/ });
+    await assert.rejects(runExample("embedded", world.server, "unknown"), { code: 1, stderr: /rejected this key/ });
     const stranger = await world.server.agent({ owner: await world.server.user() });
     await assert.rejects(runExample("test_agents", world.server, stranger.key), { code: 1, stderr: /4403/ });
   });
@@ -92,7 +92,7 @@ describe("the Rust library", { concurrency: 4 }, () => {
     counter.setState({ count: 2e6 });
     await becomes(() => errors, ["State update rejected"]);
     await assert.rejects(counter.call("add", [2e6]), /too many/);
-    await assert.rejects(counter.call("nan"), /cannot be read back/);
+    await assert.rejects(counter.call("nan"), /cannot be deserialized/);
     await counter.call("add", [1]);
     await becomes(() => messages(counter), ["1.5 by ada", "2.5 by the server"]);
     await assert.rejects(counter.call("nested"), /cannot be nested/);
@@ -328,7 +328,7 @@ describe("a Rust host among failures", { concurrency: 3 }, () => {
     const { world, room, start } = await behindProxy(t);
     world.server.process.kill("SIGSTOP");
     await until("it gives up", () => world.hosting.logs.includes(`dropped ${start}.`), promised(6_000));
-    await world.logged("silent for too long");
+    await world.logged("stopped responding");
     room.close();
     await world.server.kill();
     await world.server.startAgain();
@@ -406,6 +406,6 @@ describe("a Rust host among failures", { concurrency: 3 }, () => {
     const distrusting = runExample("chat", server, key, { SSL_CERT_FILE: other.cert });
     await Promise.race([once(distrusting.child.stderr, "data"), distrusting]);
     distrusting.child.kill();
-    assert.match((await distrusting).stderr, /^no session .* invalid peer certificate/);
+    assert.match((await distrusting).stderr, /^no connection .* invalid peer certificate/);
   });
 });

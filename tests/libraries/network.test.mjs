@@ -80,7 +80,7 @@ test("a key's function is asked once more after a refusal, and its error or lack
   assert.equal(calls, 2);
   await assert.rejects(
     discover(() => null),
-    { code: "unauthenticated", message: /gave no key/ },
+    { code: "unauthenticated", message: /did not return a key/ },
   );
   await assert.rejects(
     discover(() => Promise.reject(new Error("signed out"))),
@@ -98,7 +98,7 @@ describe("workers, hosts and callers", { concurrency: 2 }, () => {
       const worker = await project.worker({ env: await keyFile(project, "key", first) });
       await keyFile(project, "key", "");
       await logOut(first);
-      await worker.says(/the key's function failed/);
+      await worker.says(/the `key` function failed/);
       await keyFile(project, "key", second);
       assert.equal(await textOf(await project.submit([["write", "a"]])), "a");
       await logOut(second);
@@ -207,7 +207,7 @@ describe("the relay", () => {
         )}`,
         /reset/,
       ],
-      [`http://127.0.0.1:${await listen(t, cutting)}`, /broke off/],
+      [`http://127.0.0.1:${await listen(t, cutting)}`, /response was interrupted/],
       ["https://muster.test", /through the proxy .*407/],
       ["http://muster.test", /407.*through the proxy/],
     ];

@@ -26,7 +26,7 @@ describe("a task that a worker in another language takes over", { timeout: 300_0
       await task.notify("ship", "shipped");
       const { code, message } = await failureOf(task);
       assert.equal(code, "replay_diverged");
-      assert.ok(message.includes(`another language (${NAMES[own]}), which the ${NAMES[other]} library`), message);
+      assert.ok(message.includes(`another language (${NAMES[own]}), so the ${NAMES[other]} library`), message);
       const refused = await task.retry();
       assert.equal((await failureOf(refused)).message, message);
       await port.kill("SIGTERM");

@@ -155,12 +155,12 @@ describe("the check of parked tasks", { concurrency: 2, timeout: 300_000 }, () =
       assert.match(otherVersion.out, /not served\n {2}The new code does not serve version 1 of 'script'/);
       const refused = await check(endings.otherVersion, [], { MUSTER_KEY: "wrong" });
       assert.equal(refused.code, 2);
-      assert.match(refused.err, /refuses this key/);
+      assert.match(refused.err, /rejected this key/);
       assert.equal((await check(endings.exits)).code, 2);
 
       const started = project.startWorker({ env: { MUSTER_CHECKING: "1" } });
       assert.equal(await started.ended, 1);
-      assert.match(started.err, /No worker may run under/);
+      assert.match(started.err, /A worker cannot be started during/);
     });
   }
 });

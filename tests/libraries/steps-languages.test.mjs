@@ -89,7 +89,7 @@ worker.run()`,
     ]);
     assert.match(
       (await failureOf(await project.client.submit("unfit"))).message,
-      /step 'connect' would return a socket/,
+      /step 'connect' is declared to return a socket/,
     );
     assert.equal((await failureOf(await project.client.submit("changed"))).code, "replay_diverged");
     assert.equal(worker.out, "ordered\n");
@@ -126,7 +126,7 @@ await new Worker()
     assert.deepEqual(await (await replayed(project, "typed")).result(), ["é", 0, [0, 1], 7]);
     assert.equal(worker.out, "ran\n".repeat(5));
     const unfit = await project.client.submit("unfit");
-    assert.match((await failureOf(unfit)).message, /does not fit its schema/);
+    assert.match((await failureOf(unfit)).message, /does not match its schema/);
     assert.equal((await project.record(unfit)).failed_step, "parsed");
     assert.equal((await failureOf(await project.client.submit("changed"))).code, "replay_diverged");
   });

@@ -100,7 +100,10 @@ test("events are sent as they are awaited, through every crash, and a check know
   };
   const muster = await serving(t, awaiting("paid"));
   assert.deepEqual((await muster.runWithCrashes("job", null, { events: { paid: [1, 2] } })).result, [1, 2, "none"]);
-  await assert.rejects(muster.run("job", null, { events: { paid: [1] } }), /waits for event, which will not come/);
+  await assert.rejects(
+    muster.run("job", null, { events: { paid: [1] } }),
+    /waits for event, but nothing in this test can end/,
+  );
   const verdictOf = async (name) => (await muster.check(new Worker().task("job", awaiting(name))))[0].verdict;
   assert.deepEqual([await verdictOf("paid"), await verdictOf("sent")], ["ok", "diverges"]);
 });
@@ -141,7 +144,7 @@ test("schedules come in their turn, and a crash neither starts nor posts twice",
   await muster.skip(1.5 * DAY_MS);
   await assert.rejects(muster.skipTo("busy"), /the run of 'busy' was skipped/);
   assert.equal(notes.filter((noted) => noted === text).length, 3);
-  await assert.rejects(muster.client.schedule("a", "job", null, { timeZone: "UTC" }), /is spelt "time_zone"/);
+  await assert.rejects(muster.client.schedule("a", "job", null, { timeZone: "UTC" }), /is misspelt: use "time_zone"/);
 });
 
 test("a turn that posts has a conversation of its own in each crash", async (t) => {
@@ -225,7 +228,7 @@ test("a crash finds a payment that differs, and money that stays in escrow", asy
     muster.runWithCrashes(painter, null, { up_to: "5" }),
     /after a crash at the step 'charge 1' of 'draw', the balance changes .*painter: 1.* became .*painter: 2/,
   );
-  await assert.rejects(muster.runWithCrashes("job", painter.did), /money stayed in escrow: .*-1 and 1 in escrow/);
+  await assert.rejects(muster.runWithCrashes("job", painter.did), /left money in escrow: .*-1 and 1 in escrow/);
 });
 
 test("it skips to the end of a vote or a negotiation, and checks a parked handler of messages", async (t) => {
@@ -288,9 +291,9 @@ test("it says what is missing", async (t) => {
   // The kit asks its node without a break until it gives up, so its clock runs faster meanwhile.
   const now = performance.now.bind(performance);
   const { mock } = t.mock.method(performance, "now", () => 20 * now());
-  await assert.rejects(muster.run("other"), /waited in vain for a worker of 'other'/);
+  await assert.rejects(muster.run("other"), /timed out while waiting for a worker of 'other'/);
   mock.restore();
-  await assert.rejects(TestServer.start({ settings: ["no.such=1"] }), /The node has ended.*no\.such/s);
+  await assert.rejects(TestServer.start({ settings: ["no.such=1"] }), /The test node exited.*no\.such/s);
   process.env.MUSTER_BIN = "absent";
   t.after(() => (process.env.MUSTER_BIN = MUSTER_BIN));
   await assert.rejects(TestServer.start(), /Install the package muster-server/);

@@ -160,7 +160,7 @@ test("typed calls in TypeScript", async (t) => {
   for (const day of [1, 2]) await muster.run("due", { day }, { conversaton: "c" });
   assert.deepEqual(
     mock.calls.flatMap((call) => call.arguments),
-    ['"conversaton" is no option of a task. Did you mean "conversation"?'],
+    ['"conversaton" is not an option of a task. Did you mean "conversation"?'],
   );
 });
 

@@ -10,23 +10,23 @@ import { containStrays } from "./hosted/strays.js";
 
 const USAGE = `Hosts agents. MUSTER_URL and MUSTER_KEY come from the environment or ./.env.
 
-  muster-agents         the project of this folder's wrangler.jsonc or wrangler.toml
-  muster-agents FILE    the agents that a JavaScript or TypeScript file exports
-  muster-agents check   checks a worker's code against parked tasks; see its --help
+  muster-agents         run the project in this folder's wrangler.jsonc or wrangler.toml
+  muster-agents FILE    host the agents that a JavaScript or TypeScript file exports
+  muster-agents check   check whether new code can continue parked tasks (see check --help)
 
-  --listen [HOST:]PORT  where the default export is served (a project: 127.0.0.1:8787)
-  --slots N             instances that may be awake at once (10000)
+  --listen [HOST:]PORT  address on which to serve the default export (default for a project: 127.0.0.1:8787)
+  --slots N             maximum number of instances in memory (default: 10000)
   --version, --help
 
 For a project:
-  --config FILE         another configuration file
-  --env NAME            an environment in it
-  --bindings FILE       your own bindings (muster.bindings.mjs)
-  --prefix NAME         keeps its instances apart from another project's with the same class names
-  --sleep-after-ms N    how long an idle object stays in memory (30000)
+  --config FILE         path of the configuration file
+  --env NAME            environment to select from the configuration
+  --bindings FILE       module that exports custom bindings (default: muster.bindings.mjs)
+  --prefix NAME         class name prefix, which separates projects that use the same class names
+  --sleep-after-ms N    how long an idle object stays in memory (default: 30000)
 
-For a file, whose export "hostOptions" is passed to host():
-  --as NAME=CLASS       hosts a class under another name too; may be repeated`;
+For a file (its "hostOptions" export is passed to host()):
+  --as NAME=CLASS       also host a class under another name (repeatable)`;
 
 const DEFAULT_PORT = 8787;
 const PROJECT_OPTIONS = ["config", "env", "bindings", "prefix", "sleep-after-ms"] as const;
@@ -79,15 +79,22 @@ async function startProject(options: Options, loneFile?: string): Promise<Starte
   const file = options.config ?? findConfig();
   if (file && loneFile)
     throw new Error(
-      `${loneFile} needs Cloudflare's own classes: run muster-agents without a file, so that ${file} is read`,
+      `${loneFile} needs Cloudflare's own classes. Run muster-agents without a file argument to load the project ` +
+        `from ${file}`,
     );
   if (options.as)
-    throw new Error("--as is for the Agent class of muster-agents; a project names its classes by bindings");
+    throw new Error(
+      "--as applies only to classes that extend the Agent of muster-agents. In a project, set class names in the " +
+        "bindings",
+    );
   const { bindings, prefix } = options;
   const environment = (options.env ?? process.env.CLOUDFLARE_ENV) || undefined;
   const config = file ? readConfig(file, environment) : loneFile && { folder: process.cwd(), main: loneFile };
   if (!config)
-    throw new Error(`name one file, or run it in a folder with a wrangler.jsonc or wrangler.toml.\n\n${USAGE}`);
+    throw new Error(
+      "specify exactly one file, or run muster-agents in a folder that has a wrangler.jsonc or wrangler.toml.\n\n" +
+        `${USAGE}`,
+    );
   const numbers = { slots: numberOf(options, "slots"), sleepAfterMs: numberOf(options, "sleep-after-ms") };
   const project = new Project(config, { environment, bindings, prefix, ...numbers, bindsExports: !file });
   return { ...(await project.start()), port: "dev" in config ? config.dev.port : undefined };
@@ -97,11 +104,11 @@ async function startFile(options: Options, file: string): Promise<Started> {
   const exported = await loadFile(file);
   if (!exported) {
     if (!options.config)
-      console.error(`muster-agents: ${file} uses Cloudflare's own classes, so it counts as a project`);
+      console.error(`muster-agents: ${file} uses Cloudflare's own classes, so it runs as a Cloudflare project`);
     return startProject(options, file);
   }
   const misplaced = PROJECT_OPTIONS.find((name) => options[name] !== undefined);
-  if (misplaced) throw new Error(`--${misplaced} is for a project: leave the file out`);
+  if (misplaced) throw new Error(`--${misplaced} applies only to a Cloudflare project: omit the file argument`);
   const host = hostFile(exported, options.as ?? [], numberOf(options, "slots"));
   if (options.listen === undefined) return { host };
   return { host, fetch: (await import("./hosted/project/project.js")).fetchOfExport(exported.default) };
@@ -140,7 +147,7 @@ async function main(): Promise<void> {
   } = readArguments();
   if (options.help) return console.log(USAGE);
   if (options.version) return console.log(version);
-  if (more.length > 0) throw new Error(`name one file.\n\n${USAGE}`);
+  if (more.length > 0) throw new Error(`specify exactly one file.\n\n${USAGE}`);
   process.setSourceMapsEnabled(true);
   const started = await (file === undefined ? startProject(options) : startFile(options, file));
   const { host } = started;

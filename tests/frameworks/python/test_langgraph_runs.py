@@ -420,7 +420,7 @@ def test_a_node_that_uses_an_operation_fails_the_task(bench):
         await run(task, sequence(pay=pay).compile())
 
     bench.use(handler)
-    assert "not use the task's operations" in str(bench.failure())
+    assert "cannot call other task operations" in str(bench.failure())
 
 
 @pytest.mark.parametrize(

@@ -47,5 +47,5 @@ def test_the_node_adds_nothing_in_a_native_run():
 
 def test_the_option_of_the_other_modules_is_refused_with_advice(comparison):
     graph = sequence(steer=steering).compile()
-    with pytest.raises(TaskFailed, match="steered by a node"):
+    with pytest.raises(TaskFailed, match="no `steering` option for graphs"):
         SteeredChat(comparison, lambda world, task, *_: run(task, graph, steering=True)).send("one")

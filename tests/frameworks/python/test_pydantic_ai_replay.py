@@ -101,7 +101,7 @@ def test_a_replay_stops_at_a_tool_that_has_changed(comparison, what):
         return run(task, agent, deps=Shop(), metadata={"shop": 1})
 
     chat = Chat(comparison, replies(call("add"), call("pay")), handler)
-    assert f"the tool 'add' has changed {what}" in str(chat.failure("one"))
+    assert f"the tool 'add' changed {what}" in str(chat.failure("one"))
     assert chat.world.effects == []
 
 
@@ -112,7 +112,7 @@ def test_a_replay_stops_at_a_validator_that_has_changed_deps(comparison):
         await run(task, agent, deps=[])
         await task.approve("Done?")
 
-    assert "validator has changed `deps`" in str(Chat(comparison, replies(), handler).failure("one"))
+    assert "validator changed `deps`" in str(Chat(comparison, replies(), handler).failure("one"))
 
 
 def test_a_replay_stops_if_a_tool_that_has_run_is_gone(comparison):
@@ -121,7 +121,7 @@ def test_a_replay_stops_if_a_tool_that_has_run_is_gone(comparison):
         return run(task, Agent(model(world), tools=[once, approved(world)]))
 
     chat = Chat(comparison, replies(call("order"), call("pay")), handler)
-    assert "the model has called 'order'" in str(chat.failure("one"))
+    assert "the model called the tool 'order'" in str(chat.failure("one"))
 
 
 class Note(BaseModel):
@@ -177,7 +177,9 @@ REFUSED = {
     "`Browser`: its page is lost": {"capabilities": [Browser()]},
     "`Audit`: it needs an `id`": {"capabilities": [Audit()]},
     "'rewrite' takes a `ModelRequestContext`": {"capabilities": [Rewrite(id="rewrite")]},
-    "take no token": {"capabilities": [HandleDeferredToolCalls(lambda ctx, requests, token: None)]},
+    "Remove the handler's token parameter": {
+        "capabilities": [HandleDeferredToolCalls(lambda ctx, requests, token: None)]
+    },
 }
 
 

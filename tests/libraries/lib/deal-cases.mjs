@@ -58,7 +58,7 @@ export const DEAL_CASES = {
     const camel = { agreementId: agreement_id, providerAgentId: provider_agent_id, ...rest };
     const hire = (deal, options = {}) => ["call", deal, doing(["facts"]), options];
     const [conflict] = await buyer.run(trying(hire(snake, { agreement_id })));
-    assert.match(conflict.error, /differs from the deal's/);
+    assert.match(conflict.error, /differs from the id in the deal/);
     for (const { price } of await buyer.run(hire(snake), hire(camel, { agreement_id }))) assert.equal(price, "4");
   },
 

@@ -83,7 +83,7 @@ export const PAYMENT_CASES = {
     await buyer.process.kill();
     await market.openGate("a");
     await buyer.worker(plan("film", "draw"));
-    await assert.rejects(resultOf(task), /the maps to .* another order/);
+    await assert.rejects(resultOf(task), /the map\(\) calls to .* different order/);
   },
 
   async "a priced handler takes no unpaid work, even if that was submitted before its price"(market) {

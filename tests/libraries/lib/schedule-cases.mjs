@@ -144,7 +144,7 @@ export const SCHEDULE_CASES = {
 
     for (const instruction of [setTitle, ["post", "Report", []]]) {
       const task = await project.submit([instruction]);
-      assert.match((await failureOf(task)).message, /in no conversation: pass `conversation`/);
+      assert.match((await failureOf(task)).message, /not part of a conversation: pass `conversation`/);
       assert.equal((await task.get()).attempt, 1);
     }
   },
@@ -214,7 +214,9 @@ export const SCHEDULE_CASES = {
     await failed.cancel();
     const refused = await failed.retry();
     const { message } = await failureOf(refused);
-    const [, number] = message.match(/started child of step (\d+) was not continued: .*ran a step after its failure/);
+    const [, number] = message.match(
+      /could not continue the background child task of step (\d+): .*ran a step after its failure/,
+    );
     const anew = await refused.retry({ from: Number(number) });
     await receiving(project, anew, "end");
     assert.equal((await project.children(anew)).length, 1);

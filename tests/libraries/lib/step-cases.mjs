@@ -44,7 +44,7 @@ export const STEP_CASES = {
     assert.deepEqual(await run((n, script) => ["stepWith", { name: "mail", id: `${n}` }, script]), expected);
     const { code, message } = await run((_, script) => ["closure", "mail", script]);
     assert.equal(code, "replay_diverged");
-    assert.match(message, /'mail'.*give each an id/);
+    assert.match(message, /'mail'.*give each step an id/);
   },
 
   async "sleeps that follow each other keep their places whatever their durations"(projects) {

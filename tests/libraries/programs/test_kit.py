@@ -126,7 +126,7 @@ def test_events_are_sent_as_they_are_awaited_through_every_crash_and_a_check_kno
 
     muster.serve(awaiting("paid"))
     assert muster.run_with_crashes("job", events={"paid": [1, 2]}).result == [1, 2, "none"]
-    with pytest.raises(AssertionError, match="waits for event, which will not come"):
+    with pytest.raises(AssertionError, match="waits for event, but nothing in this test can end"):
         muster.run("job", events={"paid": [1]})
     assert [muster.check(awaiting(name))[0]["verdict"] for name in ("paid", "sent")] == ["ok", "diverges"]
 
@@ -225,7 +225,7 @@ def test_it_says_what_is_missing(monkeypatch):
         with monkeypatch.context() as patch, pytest.raises(TimeoutError, match="a worker of 'other'"):
             patch.setattr("muster_agents.testing.time", faster)
             muster.run("other")
-    with pytest.raises(MusterError, match=r"The node has ended.*no\.such"):
+    with pytest.raises(MusterError, match=r"The test node exited.*no\.such"):
         TestServer("no.such=1")
     monkeypatch.delenv("MUSTER_BIN")
     monkeypatch.setenv("PATH", "")

@@ -61,4 +61,4 @@ def test_typed_calls(muster, caplog):
     caplog.clear()
     for day in (1, 2):
         muster.run("due", {"ofMonth": day}, conversaton="c")
-    assert caplog.messages == ["'conversaton' is no option of a task. Did you mean 'conversation'?"]
+    assert caplog.messages == ["'conversaton' is not an option of a task. Did you mean 'conversation'?"]

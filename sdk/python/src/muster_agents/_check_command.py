@@ -38,29 +38,38 @@ def _added_step(text: str) -> tuple[str, Any]:
     try:
         return name, json.loads(result or "null")
     except ValueError:
-        raise argparse.ArgumentTypeError(f"the result of {name!r} is not JSON") from None
+        raise argparse.ArgumentTypeError(
+            f"the result of {name!r} is not JSON: use the form --added STEP=JSON"
+        ) from None
 
 
 def _read_arguments(arguments: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="muster-agents")
     check = parser.add_subparsers(required=True, dest="command").add_parser(
         "check",
-        help="checks new code against parked tasks",
-        description="Replays the parked tasks on a worker's code, and lists those that would diverge. "
-        "No step runs, but code outside steps does. Arguments after -- go to the worker's program.",
-        epilog="Exits with 1 if a task would diverge, and with 2 if it could not check.",
+        help="check whether new code can continue parked tasks",
+        description="Replays the parked tasks with a worker's code, and lists the tasks that would diverge from "
+        "their recorded steps. Steps do not run, but code outside steps does run. Arguments after -- "
+        "are passed to the worker program.",
+        epilog="The exit code is 1 if a task would diverge, and 2 if the check could not run.",
     )
-    check.add_argument("file", help="the worker's file, or its module as for python -m")
+    check.add_argument("file", help="the worker's file, or a module name as for python -m")
     check.add_argument(
         "--added",
         metavar="STEP[=JSON]",
         type=_added_step,
         action="append",
         default=[],
-        help="a step that is new, and a result that stands in for its own; may be repeated",
+        help="declare a newly added step, with an optional mock result (repeatable)",
     )
-    check.add_argument("--timeout", metavar="SECONDS", type=float, default=30, help="for each task (30)")
-    check.add_argument("--json", action="store_true", help="prints the report as JSON")
+    check.add_argument(
+        "--timeout",
+        metavar="SECONDS",
+        type=float,
+        default=30,
+        help="time limit for checking each task (default: 30)",
+    )
+    check.add_argument("--json", action="store_true", help="print the report as JSON")
     end = arguments.index("--") if "--" in arguments else len(arguments)
     options = parser.parse_args(arguments[:end], argparse.Namespace(rest=arguments[end + 1 :]))
     if not options.timeout > 0:
@@ -78,7 +87,9 @@ def _run_as_main(file: str, arguments: list[str]) -> types.ModuleType:
         if spec and spec.submodule_search_locations is not None:
             spec = importlib.util.find_spec(f"{file}.__main__")
         if not spec or not spec.origin:
-            raise MusterError(f"there is no file or module {file}", "not_found")
+            raise MusterError(
+                f"there is no file or module named {file}: pass the path of your worker program", "not_found"
+            )
         module.__spec__, module.__package__, path = spec, spec.parent, Path(spec.origin)
     module.__file__ = str(path)
     sys.modules["__main__"] = module
@@ -137,7 +148,11 @@ class _Command:
         try:
             registrations = [served for worker in self._workers for served in worker._handlers.values()]
             if not registrations:
-                raise MusterError(f"{options.file} has no worker with a handler", "no_handler")
+                raise MusterError(
+                    f"{options.file} has no worker with a handler: pass the file that creates the Worker "
+                    "and registers its handlers",
+                    "no_handler",
+                )
             connections = {(worker._url, worker._key) for worker in self._workers}
             apis = [ReadOnlyApi(url, key, "MUSTER_KEY") for url, key in connections]
             tasks = await Check(registrations, dict(options.added), options.timeout).run(apis)

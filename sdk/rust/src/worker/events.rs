@@ -115,7 +115,7 @@ impl IntoFuture for Receive {
 }
 
 fn timed_out(name: &str) -> Error {
-    Error::timed_out(format!("the event '{name}' did not arrive before the timeout"))
+    Error::timed_out(format!("the event '{name}' has not come in time"))
 }
 
 /// An operation's place in the line of its name. If it is dropped with an event, as a race's loser is, it gives that back.

@@ -23,33 +23,42 @@ export type { BilledUsage, ModelUsage } from "./stated-usage.js";
 type Context = Record<string, unknown>;
 type Output = ai.Output.Output;
 type Text = ai.Output.Output<string, string, never>;
-/** The settings of `streamText` that `run` does not take. */
+/** The `streamText` settings that `run` does not support. */
 type Refused = "experimental_transform" | "experimental_steering" | "experimental_toolCallers" | "streamRetries";
-/** The structured output, or else the text. */
+/** The return type of `run`. It is the structured output type if one is configured, and `string` otherwise. */
 type OutputOf<OUTPUT extends Output> = [OUTPUT] extends [never] ? string : ai.InferGenerateOutput<OUTPUT>;
 
 /** The options of `run`. */
 export interface RunOptions {
-  /** Who approves tool calls. `owner` excludes the end user. */
+  /**
+   * Specifies who can approve tool calls. With `owner`, your staff or backend must approve, and the end user cannot.
+   */
   approver?: Approver;
-  /** Gives the cost of a model's request. The default is that of the `run` around this one. */
+  /** Returns the cost of a model request. A nested `run` inherits this function from the outer `run` by default. */
   cost?: Cost;
-  /** The name under which the messages are kept for the next turn. With `null`, none are. */
+  /** The name under which Muster saves the messages for the next turn. Pass `null` to disable saving. */
   memory?: string | null;
-  /** Shows nothing but its questions. That is the default within another agent, as in a tool. */
+  /**
+   * If true, the agent writes only its questions to the task's stream. The default is true when the agent runs inside
+   * another agent, for example in a tool.
+   */
   quiet?: boolean;
   /** Passes the task's new steering messages to the model before each request. */
   steering?: boolean;
-  /** Replaces the older turns of a long conversation with a rolling summary, in the prompt and in the memory. */
+  /**
+   * Replaces the older turns of a long conversation with a rolling summary. The summary is used in both the prompt and
+   * the saved messages.
+   */
   summary?: boolean | SummaryOptions;
 }
 
-/** What the model gets instead of the conversation. */
+/** A prompt or a list of messages to send to the model instead of the conversation history. */
 export type Input =
   { prompt?: string | ai.ModelMessage[]; messages?: never } | { messages: ai.ModelMessage[]; prompt?: never };
 
 /**
- * The settings of `streamText`. Its three generic fields are spelt out, since TypeScript infers nothing through `Omit`.
+ * The settings of `streamText`. The three generic fields are declared explicitly, because TypeScript cannot infer type
+ * parameters through `Omit`.
  */
 export type StreamTextSettings<TOOLS extends ai.ToolSet, CONTEXT extends Context, OUTPUT extends Output> = Input & {
   tools?: TOOLS;
@@ -62,12 +71,12 @@ export type StreamTextSettings<TOOLS extends ai.ToolSet, CONTEXT extends Context
     >
   >;
 
-/** The options of `run`, and those of the agent's `stream`. */
+/** The options of `run`, combined with the options of the agent's `stream` method. */
 export type AgentRunOptions<OPTIONS, TOOLS extends ai.ToolSet, CONTEXT extends Context> = RunOptions &
   Input &
   Omit<ai.AgentCallParameters<OPTIONS, TOOLS, CONTEXT>, "prompt" | "messages">;
 
-/** Answers the conversation, and returns the text or the structured output. */
+/** Runs an AI SDK agent durably on the conversation history, and returns its text or structured output. */
 export function run<OPTIONS, TOOLS extends ai.ToolSet, CONTEXT extends Context, OUTPUT extends Output>(
   task: WorkerTask<unknown>,
   agent: ai.ToolLoopAgent<OPTIONS, TOOLS, CONTEXT, OUTPUT>,
@@ -101,7 +110,10 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
     const ofAgent: AgentSettings = { ...(isAgent && (agent as { settings?: Settings }).settings), ...settings };
     // These hooks may choose a tenant's model, key or region, and the summary's request does not pass through them.
     if (!shortening.model && (ofAgent.prepareCall || ofAgent.prepareStep))
-      throw new Fatal("an agent with prepareCall or prepareStep must name its summary's model: summary: { model }");
+      throw new Fatal(
+        "an agent that has prepareCall or prepareStep needs an explicit model for summaries: pass summary: { " +
+          "model }",
+      );
     await summarise(said, shortening, (older) => writeSummary(own, identity, shortening, ofAgent, older));
   }
 
@@ -122,10 +134,11 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
   return output;
 }
 
-/** Within `run`, as in a tool: the task that it runs for. */
+/** Returns the current task. Call this function from code that `run` executes, such as a tool. */
 export function currentTask<Input = Json>(): WorkerTask<Input> {
   const task = currentRun.getStore()?.task;
-  if (!task) throw new Fatal("currentTask() is for the tools and callbacks of an agent that run() runs");
+  if (!task)
+    throw new Fatal("currentTask() can only be called inside run(), for example in a tool or a callback of the agent");
   return task as WorkerTask<Input>;
 }
 
@@ -145,7 +158,7 @@ async function writeSummary(
   const result = await currentRun.run(own, async () => finish(own, await start({ messages })));
   const [text, reason] = [(await result.text).trim(), await result.finishReason];
   if (text && reason !== "length" && reason !== "content-filter") return text;
-  warn(`the summary is empty or cut short (finish reason: ${reason}), so all messages stay until the next turn`);
+  warn(`the summary is empty or truncated (finish reason: ${reason}), so this turn uses the full conversation`);
   return undefined;
 }
 

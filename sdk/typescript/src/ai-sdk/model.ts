@@ -105,7 +105,7 @@ function requireFinishReason(chunks: Chunk[]): void {
   const { unified = "other", raw } = chunks.findLast((chunk) => chunk.type === "finish")?.finishReason ?? {};
   // Many providers' classes report "other" for a stream that ended without a finish reason.
   if (unified === "error" || unified === "interrupted" || (unified === "other" && !raw)) {
-    const message = `the model's response broke off (finish reason: ${raw ?? "none"})`;
+    const message = `the model's response was interrupted (finish reason: ${raw ?? "none"})`;
     throw Object.assign(new ai.NoOutputGeneratedError({ message }), { isRetryable: unified !== "error" || !raw });
   }
 }

@@ -11,7 +11,7 @@ import { attempts, type WorkerTask } from "../worker/task.js";
 import { asJson, Calls } from "./calls.js";
 import type { Cost } from "./usage.js";
 
-/** Who may approve a tool call. `owner` excludes the end user. */
+/** Specifies who can approve tool calls. With `owner`, your staff or backend must approve, and the end user cannot. */
 export type Approver = "client" | "owner";
 
 export const currentRun = new AsyncLocalStorage<Run>();
@@ -37,7 +37,7 @@ export class Run {
     cost: Cost | undefined,
   ) {
     const attempt = attempts.get(task.signal);
-    if (!attempt) throw new Fatal("run() takes a handler's task as its first argument");
+    if (!attempt) throw new Fatal("the first argument of run() must be the task that the handler received");
     const current = currentRun.getStore();
     const outer = current?.attempt === attempt ? current : undefined;
     this.attempt = attempt;

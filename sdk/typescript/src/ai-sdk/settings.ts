@@ -20,13 +20,14 @@ export type Result = ReturnType<typeof ai.streamText<ai.ToolSet>>;
 
 /** With the reason. A step shows a response while it comes, and the SDK gets it once it is recorded. */
 const REFUSED = {
-  experimental_transform: "readers would see the text unchanged; change it in a middleware of the model",
-  experimental_steering: "a replay would lack its messages; use the option steering",
-  experimental_toolCallers: "a caller would run its tools outside steps",
-  streamRetries: "maxRetries also covers errors within a stream",
-  "timeout.chunkMs": "the SDK gets a response only when it is whole; use stepMs",
-  "timeout.firstChunkMs": "the SDK gets a response only when it is whole; use stepMs",
-  "include.requestBody": "no request is recorded",
+  experimental_transform:
+    "clients would receive the untransformed text. Transform the text in a model middleware instead",
+  experimental_steering: "its messages would be missing from a replay. Use the `steering` option instead",
+  experimental_toolCallers: "the tools would run outside steps, so a replay would repeat them",
+  streamRetries: "use maxRetries instead, which also retries errors within a stream",
+  "timeout.chunkMs": "the AI SDK receives each response only after it is complete. Use stepMs instead",
+  "timeout.firstChunkMs": "the AI SDK receives each response only after it is complete. Use stepMs instead",
+  "include.requestBody": "Muster does not record request bodies",
 };
 
 /** The callbacks that become steps. `onChunk` is too frequent, and nothing can be recorded after `onError` or `onAbort`. */
@@ -53,7 +54,10 @@ export function starterOf(
   if (!agent) return (input) => ai.streamText({ onError, ...prepared(call), ...input } as StreamTextOptions);
 
   if (!(agent instanceof ai.ToolLoopAgent) || agent.stream !== ai.ToolLoopAgent.prototype.stream)
-    throw new Fatal("run() takes a ToolLoopAgent that has its own stream() unchanged, or the settings of streamText");
+    throw new Fatal(
+      "run() needs either streamText settings or a ToolLoopAgent that does not override stream(). " +
+        "This error also occurs if the agent comes from a second copy of the package 'ai': check with `npm ls ai`",
+    );
   const { prepareCall, ...own } = agent.settings as unknown as AgentSettings;
   const copy = new ai.ToolLoopAgent({
     onError,

@@ -9,13 +9,16 @@ const fieldsOf = (value: unknown): Fields => (isFields(value) ? value : {});
 const sum = (...counts: unknown[]): number =>
   counts.reduce<number>((total, count) => total + (Number.isSafeInteger(count) ? Number(count) : 0), 0);
 
-/** What a model has stated about a request. A count that it has not stated is 0. */
+/** The token counts that a model reported for one request. Counts that the model did not report are 0. */
 export interface ModelUsage {
   inputTokens: number;
   outputTokens: number;
 }
 
-/** What `cost` gets: a request's usage, with the tokens that providers price differently. */
+/**
+ * The usage that is passed to the `cost` function. It includes the token categories that providers bill at different
+ * rates.
+ */
 export interface BilledUsage extends ModelUsage {
   /** The part of `inputTokens` that the provider read from its prompt cache. */
   cachedTokens: number;

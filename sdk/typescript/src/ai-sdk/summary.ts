@@ -8,15 +8,21 @@ const AFTER_TURNS = 12;
 const KEEP_TURNS = 3;
 const PROMPT = "Summarise the conversation so far, with any earlier summary. Keep names, numbers and promises.";
 
-/** When and how `run` summarises a conversation. Each message of the user begins a turn. */
+/** Controls when and how `run` summarises a conversation. Each user message counts as one turn. */
 export interface SummaryOptions {
-  /** It summarises when there are more turns than this. Default: 12. */
+  /** The conversation is summarised when it has more than this number of turns. The default is 12. */
   afterTurns?: number;
-  /** How many of the newest turns stay as they are, the current one included. Default: 3. With 1, guardrails see the summary. */
+  /**
+   * The number of recent turns to keep unsummarised, including the current turn. The default is 3. If you set it to 1,
+   * the summary is added to the current message, so guardrails that check this message also see the summary.
+   */
   keepTurns?: number;
-  /** The model that writes the summary. Default: the agent's, unless that has `prepareCall` or `prepareStep`. */
+  /**
+   * The model that writes the summary. The default is the agent's model. This option is required if the agent has
+   * `prepareCall` or `prepareStep`.
+   */
   model?: LanguageModel;
-  /** What the model is asked after the older messages. */
+  /** The prompt that asks the model for a summary. It is sent after the messages to summarise. */
   prompt?: string;
 }
 
@@ -28,7 +34,8 @@ export function checkedSummary(given: SummaryOptions | true, hasMemory: boolean)
   // Without a memory, each turn would pay for a summary of the whole conversation.
   if (!hasMemory)
     throw new Fatal(
-      "a summary needs a memory: run() has none in a step or with memory: null, and with a prompt or messages only if you name one",
+      "`summary` requires a memory. Call run() outside a step, and do not set memory: null. If you pass `prompt` " +
+        "or `messages`, also set `memory` to a name",
     );
   const options = given === true ? {} : given;
   warnOfUnknown("a summary", options, ["afterTurns", "keepTurns", "model", "prompt"]);

@@ -7,7 +7,7 @@ import { use } from "../worker/meters.js";
 import type { Run } from "./run.js";
 import type { BilledUsage, StatedUsage } from "./stated-usage.js";
 
-/** Gives the cost of a request from the model's name and its usage. */
+/** A function that receives the model name and the token usage, and returns the cost of the request. */
 export type Cost = (model: string, usage: BilledUsage) => Amount | null | undefined;
 
 const warnedModels = new Set<string>();
@@ -31,19 +31,20 @@ export async function reportUsage(run: Run, model: string, stated: StatedUsage):
   } catch (error) {
     // Another try would pay for the request again.
     await use(run.attempt, tokens);
-    return run.attempt.failWith(new Fatal(`cost() has failed for the model "${model}": ${String(error)}`));
+    return run.attempt.failWith(new Fatal(`the \`cost\` function failed for the model "${model}": ${String(error)}`));
   }
   await use(run.attempt, { ...tokens, cost });
 }
 
 function checked(amount: Amount | null | undefined): Amount | undefined {
   if (amount === undefined || amount === null) return undefined;
-  if (!(Number.isFinite(Number(amount)) && Number(amount) >= 0)) throw new RangeError(`${amount} is no amount`);
+  if (!(Number.isFinite(Number(amount)) && Number(amount) >= 0))
+    throw new RangeError(`${amount} is not a valid amount: return a finite number that is 0 or more`);
   return amount;
 }
 
 function warnOnce(model: string): void {
   if (!warnedModels.has(model))
-    warn(`the model "${model}" states no usage, so no budget sees its tokens or their cost`);
+    warn(`the model "${model}" reported no usage, so its tokens and cost do not count towards any budget`);
   warnedModels.add(model);
 }

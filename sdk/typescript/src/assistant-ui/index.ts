@@ -11,21 +11,25 @@ import { attachmentAdapter } from "./attachments.js";
 import { Thread } from "./thread.js";
 
 /**
- * The options of `useMusterRuntime`. It lacks `joinStrategy`, with which assistant-ui would keep a lost worker's text.
+ * The options of `useMusterRuntime`. `joinStrategy` is not supported, because it would make assistant-ui keep showing
+ * the discarded text of a crashed worker.
  */
 export interface MusterRuntimeOptions
   extends Omit<UseAgUiRuntimeOptions, "agent" | "joinStrategy" | "resumeTranscript"> {
-  /** A capability, or an agent's id. */
+  /** The capability name or agent id that answers the messages. */
   target: string;
-  /** The name of the conversation to show. It need not exist yet. */
+  /** The name of the conversation to show. The conversation does not have to exist yet. */
   threadId: string;
-  /** Called when the person picks a thread or begins a new one. Keep the id, as in the page's address. */
+  /** Called when the user selects a thread or starts a new thread. Store the id, for example in the page URL. */
   onThreadIdChange?: (threadId: string) => void;
   /** The thread list, from `useConversations`. */
   conversations?: Conversations;
 }
 
-/** An assistant-ui runtime for a conversation. Use it in place of `useAgUiRuntime`, whose other options it takes. */
+/**
+ * Returns an assistant-ui runtime for a conversation. Use this hook instead of `useAgUiRuntime`. It also accepts most
+ * options of that hook.
+ */
 export function useMusterRuntime(client: UserClient, options: MusterRuntimeOptions): AgUiAssistantRuntime {
   const { target, threadId, onThreadIdChange, conversations, ...passed } = options;
   // An object, so that each switch makes a thread, also one that comes back to the same id.

@@ -20,7 +20,11 @@ export class ReadOnlyApi extends Api {
   override async request<T>(method: string, path: string, body?: object): Promise<T> {
     // Signing a file's address stores nothing.
     if (/^\/api\/v1\/files\/[^/]+\/url\b/.test(path)) return super.request(method, path, body);
-    if (method !== "GET") throw new MusterError("a check changes nothing on the server", "read_only");
+    if (method !== "GET")
+      throw new MusterError(
+        "this request was blocked, because `muster-agents check` must not change data on the server",
+        "read_only",
+      );
     // A steering message that has no record would lead the handler beyond its records.
     return path.endsWith("?steering=true") ? ([] as T) : super.request(method, path);
   }

@@ -12,16 +12,16 @@ import { ReadOnlyApi } from "./attempt.js";
 import type { Verdict } from "./findings.js";
 import { Check, type CheckedTask } from "./index.js";
 
-const USAGE = `Replays the parked tasks on a worker's code, and lists those that would diverge.
-No step runs, but code outside steps does.
+const USAGE = `Replays the parked tasks with a worker's code, and lists the tasks that would diverge.
+Steps do not run, but code outside steps does run.
 
-  muster-agents check FILE [-- ARGUMENTS OF THE WORKER'S PROGRAM]
+  muster-agents check FILE [-- WORKER ARGUMENTS]
 
-  --added STEP[=JSON]   a step that is new, and a result that stands in for its own; may be repeated
-  --timeout SECONDS     for each task (30)
-  --json                prints the report as JSON
+  --added STEP[=JSON]   declare a newly added step, with an optional mock result (repeatable)
+  --timeout SECONDS     time limit for checking each task (default: 30)
+  --json                print the report as JSON
 
-Exits with 1 if a task would diverge, and with 2 if it could not check.`;
+The exit code is 1 if a task would diverge, and 2 if the check could not run.`;
 
 const DIVERGES = 1;
 const MISUSE = 2;
@@ -45,7 +45,7 @@ function addedStep(text: string): [string, unknown] {
   try {
     return [name, JSON.parse(result.join("=") || "null")];
   } catch {
-    throw misuse(`the result of '${name}' is not JSON`);
+    throw misuse(`the result of '${name}' is not JSON: use the form --added STEP=JSON`);
   }
 }
 
@@ -66,7 +66,7 @@ function readArguments(args: string[]) {
 
 /** Runs a file until it runs its workers, which then never return. Of one that does not, gives those with handlers. */
 async function workersOf(file: string, args: string[]): Promise<Worker[]> {
-  if (!existsSync(file)) throw misuse(`there is no file ${file}`);
+  if (!existsSync(file)) throw misuse(`there is no file named ${file}: check the path`);
   const [running, defined] = [new Set<Worker>(), new Set<Worker>()];
   const started = new Promise<void>((resolve) => {
     Worker.prototype.run = Worker.prototype.serve = function (this: Worker) {
@@ -110,13 +110,16 @@ async function reportOn(args: string[]): Promise<{ text: string; code: number }>
   const { values: options, positionals, rest } = readArguments(args);
   if (options.help) return { text: USAGE, code: 0 };
   const [file] = positionals;
-  if (!file || positionals.length > 1) throw misuse(`name one file.\n\n${USAGE}`);
+  if (!file || positionals.length > 1) throw misuse(`specify exactly one file.\n\n${USAGE}`);
   const timeoutMs = Number(options.timeout ?? 30) * 1000;
   if (!(timeoutMs > 0)) throw misuse("--timeout must be positive");
   const added = new Map(options.added?.map(addedStep));
   const workers = await workersOf(file, rest);
   const registrations = workers.flatMap((worker) => [...worker.registrations.values()]);
-  if (registrations.length === 0) throw misuse(`${file} has no worker with a handler`);
+  if (registrations.length === 0)
+    throw misuse(
+      `${file} has no worker with a handler: pass the file that creates the Worker and registers its handlers`,
+    );
   const apis = workers.map((worker) => new ReadOnlyApi(worker.options, "MUSTER_KEY"));
   const tasks = await new Check(registrations, added, timeoutMs).run(apis);
   const counts = Object.fromEntries(

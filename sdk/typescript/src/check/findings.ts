@@ -9,18 +9,18 @@ import { type CheckAttempt, hasFunction } from "./attempt.js";
 /** The result of the check for one task. */
 export type Verdict = "ok" | "diverges" | "unchecked" | "unserved" | "resumed";
 
-/** What the check has found for one task. */
+/** The details of the check result for one task. */
 export interface Finding {
   verdict: Verdict;
   reason: string | null;
-  /** The name of the operation that it is about. */
+  /** The name of the step or other operation that the finding refers to. */
   step: string | null;
   problem: string | null;
   advice: string | null;
 }
 
 const NEW_VERSION = "Undo the change, or declare a new version and keep old workers until these tasks have ended.";
-const BY_HAND = "Compare the old and the new code from there on.";
+const BY_HAND = "Compare the old and the new code manually from that point on.";
 
 const finding = (verdict: Verdict, reason: string, step: string | null, problem: string, advice: string): Finding => ({
   verdict,
@@ -35,7 +35,7 @@ export const RESUMED = finding(
   "resumed",
   "resumed",
   null,
-  "The task went on during the check.",
+  "The task resumed during the check.",
   "Run the check again.",
 );
 
@@ -48,7 +48,7 @@ export function unserved(capability: string, version: number | null, hasCapabili
 }
 
 export function unreadable(error: Error): Finding {
-  const advice = "Run the check again, with the key of the worker that has parked the task.";
+  const advice = "Run the check again with the agent key of the worker that parked the task.";
   return finding("unchecked", "unreadable", null, `A request failed: ${error.message}`, advice);
 }
 
@@ -60,7 +60,7 @@ export function judge(attempt: CheckAttempt, streamed: Part[]): Finding {
   if (error) return judgeError(attempt, error, unreached[0]);
   if (unreached[0] && !attempt.hasStopped) {
     const problem = `The handler did not reach ${recorded(unreached[0])} in time.`;
-    const advice = "Move slow work into a step, or raise the check's timeout.";
+    const advice = "Move slow work into a step, or increase the timeout of the check.";
     return finding("unchecked", "timeout", unreached[0].name, problem, advice);
   }
   const steps = stops.filter((scope) => hasFunction(scope) && scope.isRestored);
@@ -71,14 +71,18 @@ export function judge(attempt: CheckAttempt, streamed: Part[]): Finding {
   const late = errorAtEnd(attempt);
   if (late) return judgeError(attempt, late, unreached[0]);
   if (!hasSameText(attempt, textOf(streamed))) {
-    const problem = "The handler writes other text than was streamed, so readers would get a mix of both.";
+    const problem =
+      "The handler writes text that differs from the text already streamed, so clients would receive a mix of " +
+      "both.";
     const advice = `If the text varies from run to run, write it in a step. Otherwise: ${NEW_VERSION}`;
     return finding("diverges", "output_differs", null, problem, advice);
   }
   const [hiding] = unreached[0] ? failed : steps.filter(({ key }) => replay.records.inside(key).length > 0);
   const outer = hiding?.path[1];
   if (!outer) return OK;
-  const problem = `Not checked past the ${named(outer.operation.kind, outer.label)}, whose code would have to run.`;
+  const problem =
+    `Not checked past the ${named(outer.operation.kind, outer.label)}, because the check would have to run its ` +
+    "code.";
   return finding("unchecked", "unfinished_step", outer.label, problem, BY_HAND);
 }
 
@@ -89,7 +93,7 @@ const recorded = ({ kind, name }: StepRecord): string => `the recorded ${named(k
 
 function judgeError(attempt: CheckAttempt, error: Error, unreached: StepRecord | undefined): Finding {
   if (error instanceof ReplayDiverged) {
-    const problem = `It would fail with replay_diverged: ${error.message}.`;
+    const problem = `The task would fail with replay_diverged: ${error.message}.`;
     return finding("diverges", "replay_diverged", attempt.diverged?.label ?? null, problem, NEW_VERSION);
   }
   if ([NotFound, Unauthorized, Conflict, Unavailable].some((Class) => error instanceof Class)) return unreadable(error);
@@ -99,7 +103,7 @@ function judgeError(attempt: CheckAttempt, error: Error, unreached: StepRecord |
   // A task that waits for its next try may have thrown the same on the old code.
   const isNew = unreached !== undefined || attempt.stops.length > 0 || isFatal(error);
   if (isNew && !(error instanceof Retry)) return finding("diverges", "raises", step, problem, NEW_VERSION);
-  return finding("unchecked", "raises", step, problem, "See whether the old code raises it too.");
+  return finding("unchecked", "raises", step, problem, "Check whether the old code raises the same error.");
 }
 
 /** For a record that the replay has not come to. */
@@ -108,15 +112,15 @@ function judgePassed(attempt: CheckAttempt, record: StepRecord): Finding {
     finding("diverges", reason, record.name, problem, advice);
   if (attempt.hasReturned) return diverges("ends_early", `The handler ends before ${recorded(record)}.`);
   const added = attempt.stops.flatMap(({ path }) => path.slice(1)).find(({ isRestored }) => !isRestored);
-  if (!added) return diverges("left_behind", `The handler passes over ${recorded(record)}.`);
-  const problem = `The handler comes to a new ${named(added.operation.kind, added.label)} before ${recorded(record)}`;
+  if (!added) return diverges("left_behind", `The handler skips ${recorded(record)}.`);
+  const problem = `The handler reaches a new ${named(added.operation.kind, added.label)} before ${recorded(record)}`;
   if (added.operation.kind === "step") {
-    const ifRenamed = "If the step was renamed, it would run again: give it its former name with `formerly`.";
-    const ifAdded = `If it was added, check again with \`--added ${added.label}\`.`;
+    const ifRenamed = "If you renamed the step, set `formerly` to its former name so that it does not run again.";
+    const ifAdded = `If you added the step, check again with \`--added ${added.label}\`.`;
     return diverges("new_step", `${problem}.`, `${ifRenamed} ${ifAdded}`);
   }
   if (errorAtEnd(attempt)) return diverges("replay_diverged", `${problem}, and would fail with replay_diverged.`);
-  return diverges("left_behind", `${problem}, which may be repeated.`);
+  return diverges("left_behind", `${problem}, so the recorded operation may run again.`);
 }
 
 /** What a worker would throw as it completes or parks the task. It does neither while a step has to run. */

@@ -13,7 +13,7 @@ import { type Finding, judge, OK, RESUMED, unreadable, unserved } from "./findin
 
 const REPLAYS_AT_ONCE = 16;
 
-/** A task that waits without a worker. */
+/** A task that is waiting and does not occupy a worker. */
 interface ParkedTask {
   id: string;
   capability: string;

@@ -1,9 +1,9 @@
 // The API's documents about an agent's money, work and teams.
 
-/** An agent's money, in decimal strings. */
+/** The balance of an agent. The amounts are decimal strings. */
 export interface Balance {
   available: string;
-  /** What is held for its open tasks and payment channels. */
+  /** The amount that is reserved in escrow for the agent's unfinished tasks and open payment channels. */
   escrow: string;
   total: string;
   currency: string;
@@ -11,11 +11,11 @@ export interface Balance {
 
 /** The options of `analytics`. */
 export interface AnalyticsOptions {
-  /** Default: `24h`. */
+  /** The period that the totals cover. The default is `24h`. */
   period?: "1h" | "24h" | "7d" | "30d" | "90d" | "all" | undefined;
 }
 
-/** An agent's totals for a period. */
+/** The activity totals of an agent for one period. `from` and `to` contain the start and end of the period. */
 export interface Analytics {
   period: string;
   from: string;
@@ -29,7 +29,7 @@ export interface Analytics {
   chunks: number;
   messages_sent: number;
   messages_received: number;
-  /** A decimal string. */
+  /** The amount that the agent earned, as a decimal string. */
   revenue?: string | null;
 }
 
@@ -38,7 +38,7 @@ export interface Team {
   id: string;
   name: string;
   owner_agent_id: string;
-  /** The ids of its agents, including its owner. */
+  /** The ids of the member agents, including the agent that owns the team. */
   members: string[];
   created_at: string;
 }

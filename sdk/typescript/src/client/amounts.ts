@@ -12,7 +12,7 @@ export function toMicros(amount: unknown, name = "an amount"): bigint {
   const [, whole, fraction = ""] = (isScalar && DECIMAL.exec(String(amount))) || [];
   const micros = whole && BigInt(whole) * MICROS_PER_UNIT + BigInt(fraction.padEnd(6, "0"));
   if (typeof micros === "bigint" && micros <= MICROS_MAX) return micros;
-  const rule = 'must be a decimal number from 0 with at most six fraction digits, such as "2.50"';
+  const rule = 'must be a decimal number that is 0 or more and has at most six decimal places, such as "2.50"';
   throw new InvalidRequest(`${name} ${rule}, but it is ${isScalar ? amount : typeof amount}`, "invalid_amount");
 }
 

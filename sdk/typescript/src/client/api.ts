@@ -22,13 +22,13 @@ const ERROR_CLASSES: Record<number, typeof MusterError> = {
   409: Conflict,
 };
 
-/** Where Muster is, and the key to use. */
+/** The server URL and the credential for a connection. */
 export interface ConnectionOptions {
-  /** Default: `MUSTER_URL`, from the environment or ./.env. */
+  /** The URL of the Muster server. The default is `MUSTER_URL` from the environment or from `./.env`. */
   url?: string | undefined;
   /**
-   * An agent's key or, for a client, an end user's token. A function is called for each request, stream and socket, and
-   * again if Muster refuses what it gave.
+   * An agent key. A client can also use an end-user token. If you pass a function, it is called for each request,
+   * stream and WebSocket connection. The function is called again if the server rejects the key.
    */
   key?: string | KeyFunction | undefined;
 }
@@ -62,7 +62,11 @@ export function backOff(failures: number, error?: MusterError): Promise<void> {
 }
 
 export function pathOf(collection: string, name: string): string {
-  if (/^\.*$/.test(name)) throw new InvalidRequest(`"${name}" is no name or id in ${collection}`, "invalid_payload");
+  if (/^\.*$/.test(name))
+    throw new InvalidRequest(
+      `"${name}" is not a valid name or id for ${collection}: it must not be empty or consist only of dots`,
+      "invalid_payload",
+    );
   return `/api/v1/${collection}/${encodeURIComponent(name)}`;
 }
 
@@ -122,13 +126,17 @@ export class Api {
           const { value } = await this.#receive(reader.read(), connection);
           if (!value) break;
           place += value.length;
-          if (place > size) throw new MusterError(`${this.url} sent more than the file has`, "invalid_response");
+          if (place > size)
+            throw new MusterError(
+              `the download from ${this.url} returned more bytes than the size of the file`,
+              "invalid_response",
+            );
           if (place <= given) continue;
           const piece = value.subarray(given - place);
           [given, tries.failures.length, tries.hasRenewed] = [place, 0, false];
           yield piece;
         }
-        if (given < size) throw this.unreachable("the download broke off");
+        if (given < size) throw this.unreachable("the download was interrupted");
       } catch (error) {
         if (given < size || !(error instanceof Unavailable)) await this.#recover(error, tries);
       } finally {
@@ -206,7 +214,7 @@ export class Api {
       ? [` through the proxy ${proxy}`, "add its host to NO_PROXY"]
       : ["", "start it with `muster dev`"];
     return new Unavailable(
-      `Muster does not answer at ${this.url}${route} (${why}): ${advice}, or correct MUSTER_URL.`,
+      `Cannot reach Muster at ${this.url}${route} (${why}): ${advice}, or correct MUSTER_URL.`,
       "unreachable",
     );
   }
@@ -278,9 +286,9 @@ export class Api {
     const code = message && typeof details.reason === "string" ? details.reason : "unreachable";
     const advice: Record<string, string> = {
       unreachable: this.unreachable(`HTTP ${status}`).message,
-      unauthenticated: `${this.url} refuses this key (${message})${this.key.advice}.`,
-      method_not_allowed: `${this.url} lacks this route: correct MUSTER_URL.`,
-      route_not_found: `${this.url} lacks this route: correct MUSTER_URL, or upgrade the server.`,
+      unauthenticated: `${this.url} rejected this key (${message})${this.key.advice}.`,
+      method_not_allowed: `${this.url} does not have this API route: correct MUSTER_URL.`,
+      route_not_found: `${this.url} does not have this API route: correct MUSTER_URL, or upgrade the server.`,
     };
     const mayPass =
       (status === 408 || status === 429 || status >= 500 || code === "idempotency_pending") &&

@@ -13,11 +13,12 @@ const FILES_MAX = 100;
 /** What providers fetch from an address. */
 const FETCHED_TYPE = /^(image\/(png|jpe?g|gif|webp|\*)|application\/pdf|audio\/|video\/)/i;
 
-/** What a history has of stored files. */
+/** Specifies how stored files appear in a history. */
 export interface HistoryFiles {
   /**
-   * `content`, the default, loads stored files, newest first and up to 20 MiB; the others become notes. `reference` loads
-   * none. `url` gives images, PDFs and recordings a signed address instead, for a provider that can reach Muster.
+   * With `content` (the default), the history includes up to 20 MiB of file content, starting with the newest file.
+   * Each remaining file is replaced with a short text note. With `reference`, no content is loaded. With `url`, images,
+   * PDFs and audio files are included as signed URLs, so the model provider must be able to reach Muster.
    */
   files?: "content" | "reference" | "url" | undefined;
 }
@@ -51,7 +52,7 @@ export class Attachments {
 
   constructor(transfers: Transfers, { files = "content" }: HistoryFiles = {}) {
     if (!["content", "reference", "url"].includes(files))
-      throw new TypeError('files is "content", "reference" or "url"');
+      throw new TypeError('`files` must be "content", "reference" or "url"');
     this.#transfers = transfers;
     this.#mode = files;
   }

@@ -13,7 +13,7 @@ import { resolve, type TaskType } from "./task-type.js";
 import { Transfers } from "./transfers.js";
 import type { Turn } from "./values.js";
 
-/** A chat: a series of turns, each of which is a task. `Client.conversation` gives one. */
+/** A named chat, returned by `Client.conversation`. Each message starts a task, which is called a turn. */
 export class Conversation {
   readonly name: string;
   readonly #api: Api;
@@ -26,7 +26,12 @@ export class Conversation {
     this.#query = user === undefined ? "" : `?external_client=${encodeURIComponent(user)}`;
   }
 
-  /** Adds a turn: a text, `{parts}` or a typed input. Without a target it goes where the last one went. */
+  /**
+   * Sends a message as a new turn, and returns the handle of that turn's task.
+   *
+   * The message can be a string, an object with a `parts` list, or a typed input. The default target is the target of
+   * the previous turn.
+   */
   send<In extends Schema, Out extends Schema>(
     input: Accepted<In>,
     options: TurnOptions & { target: TaskType<In, Out> },
@@ -39,7 +44,10 @@ export class Conversation {
     return this.addTurn(message, target, options);
   }
 
-  /** Like `send`, but the end user sees only the answer. The turn waits for all open ones. */
+  /**
+   * Adds a turn whose message is hidden from the end user, who sees only the answer. The turn starts after all
+   * unfinished turns have ended.
+   */
   instruct<In extends Schema, Out extends Schema>(
     input: Accepted<In>,
     options: TurnOptions & { target: TaskType<In, Out> },
@@ -64,7 +72,7 @@ export class Conversation {
     return TaskHandle.submitted(this.#api, turn, options, resolve(target)[1]);
   }
 
-  /** All turns, oldest first; none before the first was sent. */
+  /** Returns all turns, oldest first. The list is empty if no message has been sent yet. */
   turns(): Promise<Turn[]> {
     return this.#turns(this.#path("/turns"));
   }
@@ -78,7 +86,9 @@ export class Conversation {
     }
   }
 
-  /** The chat as its end user sees it: of a turn with an instruction, only the answer. */
+  /**
+   * Returns the messages that the end user can see. Hidden instructions are omitted, but their answers are included.
+   */
   async history(options: HistoryFiles = {}): Promise<History> {
     const attachments = new Attachments(new Transfers(this.#api), options);
     const turns = await this.#turns(`${this.#path("/turns")}${this.#query ? "&" : "?"}files=reference`);
@@ -86,12 +96,12 @@ export class Conversation {
     return historyOf(await attachments.loadTurns(seen));
   }
 
-  /** Sets its title, of at most 200 characters. */
+  /** Sets the title of the conversation. A title can have at most 200 characters. */
   async rename(title: string): Promise<void> {
     await this.#api.request("PATCH", this.#path(""), { title });
   }
 
-  /** Cancels the open turns; with `descendants`, also all that its turns have left running. */
+  /** Cancels all unfinished turns. Set `descendants` to also cancel the background tasks that any turn started. */
   async stop({ descendants }: { descendants?: boolean } = {}): Promise<void> {
     await this.#api.request("POST", this.#path("/stop"), { descendants });
   }

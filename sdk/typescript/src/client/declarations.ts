@@ -36,13 +36,16 @@ export async function declare<View>(
   const warnings: string[] = [];
   if (lost.length > 0) {
     const fields = lost.map((names) => names.join(".")).join(" and ");
-    const problem = `${fields} must not be undefined, NaN or in a Map`;
+    const problem = `${fields} must not be undefined, NaN or inside a Map`;
     const stored = await readStored().catch((error: unknown) => {
       if (!(error instanceof NotFound)) throw error;
     });
     if (!stored || lost.some((names) => (valueAt(stored, names) ?? null) !== null))
       throw new InvalidRequest(problem, "invalid_payload");
-    warnings.push(`${problem}. The stored declaration stays without it, but a new one would be rejected.`);
+    warnings.push(
+      `${problem}. The value was ignored because this rule or schedule already exists without it. Correct the ` +
+        "value, because a new declaration would be rejected.",
+    );
   }
   const declared = await api.request<View & { name: string; warnings?: string[] }>("PUT", path, request);
   for (const warning of [...warnings, ...(declared.warnings ?? [])]) console.warn(`${declared.name}: ${warning}`);

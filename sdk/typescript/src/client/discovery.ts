@@ -5,38 +5,38 @@ import { InvalidRequest } from "./errors.js";
 import type { Amount } from "./options.js";
 import type { Fields } from "./values.js";
 
-/** What other agents can see of an agent. */
+/** The public profile of an agent. */
 export interface AgentSummary extends Fields {
   id: string;
   did: string;
   name: string;
   capabilities: string[];
-  /** A decimal string. */
+  /** The advertised price of the agent, as a decimal string. */
   base_price: string;
   reputation: number;
   online: boolean;
   status: "online" | "offline" | "busy" | "away";
 }
 
-/** A result of `discover`. It can be the target of a task, a message or a negotiation. */
+/** An agent returned by `discover`. You can pass it as the target of a task, a message or a negotiation. */
 export interface DiscoveredAgent extends AgentSummary {
-  /** The capability that was searched for, which is the default for tasks and negotiations. */
+  /** The capability that you searched for. Tasks and negotiations with this agent use this capability by default. */
   capability: string;
 }
 
 /** The filters of `discover`. */
 export interface DiscoverOptions {
-  /** With `true`, only connected agents are found. `status` takes precedence. */
+  /** If true, only connected agents are returned. This option is ignored if you set `status`. */
   online?: boolean | undefined;
   status?: AgentSummary["status"] | "any" | undefined;
-  /** The lowest base price. */
+  /** The minimum base price of an agent. */
   minPrice?: Amount | undefined;
-  /** The highest base price. */
+  /** The maximum base price of an agent. */
   maxPrice?: Amount | undefined;
   minReputation?: number | undefined;
-  /** Default: `reputation`. Online agents always come first. */
+  /** The sort order. The default is `reputation`. Online agents are always listed first. */
   sortBy?: "reputation" | "price" | "name" | undefined;
-  /** How many agents to return. Default: all. */
+  /** The maximum number of agents to return. By default, all matching agents are returned. */
   limit?: number | undefined;
 }
 
@@ -60,7 +60,10 @@ export async function discover(
     // Ignoring a misspelled filter would find agents that the caller meant to exclude.
     if (!parameter) {
       const known = Object.keys(PARAMETERS).join(", ");
-      throw new InvalidRequest(`"${name}" is not a filter of discover, which has ${known}`, "invalid_payload");
+      throw new InvalidRequest(
+        `"${name}" is not a filter of discover(). The valid filters are ${known}`,
+        "invalid_payload",
+      );
     }
     if (value !== undefined && value !== null) query.set(parameter, String(value));
   }

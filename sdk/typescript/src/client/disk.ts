@@ -9,7 +9,8 @@ import type { Disk } from "./route.js";
 
 async function open(path: string): Promise<Blob> {
   // `openAsBlob` does not say why it fails, and takes a pipe for an empty file.
-  if (!(await stat(path)).isFile()) throw new TypeError(`${path} is no regular file: pass a stream of it`);
+  if (!(await stat(path)).isFile())
+    throw new TypeError(`${path} is not a regular file: open it as a stream, and pass the stream`);
   return fs.openAsBlob(path);
 }
 

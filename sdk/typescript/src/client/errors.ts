@@ -2,7 +2,7 @@
 
 import { asText, type Fields, isFields } from "./values.js";
 
-/** The base of the client's errors. `code` is the server's stable name for the error, such as `not_found`. */
+/** The base class of all client errors. `code` is a stable error code from the server, such as `not_found`. */
 export class MusterError extends Error {
   override name = "MusterError";
 
@@ -16,32 +16,35 @@ export class MusterError extends Error {
   }
 }
 
-/** A field is missing, wrong or too large. */
+/** A field of the request is missing, invalid or too large. */
 export class InvalidRequest extends MusterError {
   override name = "InvalidRequest";
 }
 
-/** The key is missing or unknown, or does not allow this. */
+/** The key is missing, is unknown, or does not have permission for this request. */
 export class Unauthorized extends MusterError {
   override name = "Unauthorized";
 }
 
-/** What was named does not exist, or is somebody else's. */
+/** The requested resource does not exist, or belongs to another account. */
 export class NotFound extends MusterError {
   override name = "NotFound";
 }
 
-/** The state of the task or conversation does not allow this. */
+/** The request is not allowed in the current state of the task or conversation. */
 export class Conflict extends MusterError {
   override name = "Conflict";
 }
 
-/** The server could not be reached or was busy, in spite of retries. */
+/** The server was still unreachable or overloaded after the client retried the request. */
 export class Unavailable extends MusterError {
   override name = "Unavailable";
 }
 
-/** Another worker took over. Discard the text so far, and call `textStream()` again. */
+/**
+ * Another worker took over the task and restarted its output. Discard the text received so far, and call `textStream()`
+ * again.
+ */
 export class Restarted extends MusterError {
   override name = "Restarted";
 }

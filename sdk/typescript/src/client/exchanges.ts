@@ -7,12 +7,15 @@ import { File, withoutFiles } from "./files.js";
 import { fieldsAt, isReasoning, Reasoning } from "./reasoning.js";
 import { asText, type Fields, type Part } from "./values.js";
 
-/** What one side has said in a turn. */
+/** One message in a conversation history. */
 export interface HistoryMessage {
   role: string;
   text: string;
   parts: Part[];
-  /** Its turn may have failed by its files or its length, so the message lists leave out the files and cut long texts. */
+  /**
+   * True if the files or the length of this message may have caused its turn to fail. When the history is converted for
+   * a model, the files of this message are omitted and long text is truncated.
+   */
   suspect?: boolean;
 }
 

@@ -4,12 +4,13 @@ import { InvalidRequest } from "./errors.js";
 import { type Fields, isFields } from "./values.js";
 
 /**
- * A file of a task's input, and also a `file` part. One that came as a link, or as a small `data:` URL, has no `id`.
+ * A file in the input of a task. You can use this value directly as a `file` part. Files that were sent as external
+ * URLs or as small `data:` URLs have no `id`.
  */
 export type TaskFile = { type: "file"; id?: string; url: string; name: string; media_type: string; size?: number };
-/** What an upload gives. Its `url` is `muster:file:<id>`. */
+/** An uploaded file. Its `url` has the form `muster:file:<id>`. You can use this value directly as a `file` part. */
 export type StoredFile = TaskFile & { id: string; size: number };
-/** A file, a `file` part, or the `url` or `id` of either. */
+/** Identifies a file. You can pass a file object, a `file` part, a file URL or a file id. */
 export type FileLike = string | { url: string; file_id?: string | undefined };
 /** A file to send with a task or message: an upload, a link or a `data:` URL. */
 export type Attachment = { url: string; media_type: string; name?: string | undefined };
@@ -29,7 +30,7 @@ export const referencedId = (url: unknown): string | undefined =>
 
 export function urlOf(file: FileLike): string {
   const url: unknown = isFields(file) ? file.url : file;
-  if (typeof url !== "string") throw new TypeError("a file is an object with a url, or that url");
+  if (typeof url !== "string") throw new TypeError('a file must be a URL string, or an object with a "url" key');
   return url;
 }
 
@@ -54,7 +55,7 @@ export function partOf(file: Attachment): Fields {
 export function messageWith(message: unknown, files: readonly Attachment[]): Fields {
   const given = isFields(message) ? message : { parts: message ? [{ type: "text", text: message }] : [] };
   if (!Array.isArray(given.parts))
-    throw new InvalidRequest("files need a message that is a text or has parts", "invalid_payload");
+    throw new InvalidRequest("to attach files, the message must be a string or have a `parts` list", "invalid_payload");
   return { ...given, parts: [...(given.parts as unknown[]), ...files.map(partOf)] };
 }
 
@@ -65,7 +66,10 @@ export const identityOf = (input: unknown, files: readonly Attachment[] | null |
 export function inputWith(input: unknown, files: readonly Attachment[]): Fields {
   const given = input ?? {};
   if (!isFields(given) || given.files !== undefined)
-    throw new InvalidRequest('files need an input that is a text, or an object without "files"', "invalid_payload");
+    throw new InvalidRequest(
+      'to attach files, the input must be a string, or an object that has no "files" key',
+      "invalid_payload",
+    );
   return { ...given, files };
 }
 

@@ -9,12 +9,15 @@ export type { HistoryMessage };
 
 /** A conversation's messages, oldest first. */
 export class History extends Array<HistoryMessage> {
-  /** The `messages` of OpenAI's chat completions. */
+  /** Returns the history as `messages` for OpenAI's Chat Completions API. */
   openai(): Json[] {
     return exchangesOf(this, (file) => file.suitsOpenai()).flatMap(openai);
   }
 
-  /** The `messages` of Anthropic's API, which has no system messages. */
+  /**
+   * Returns the history as `messages` for Anthropic's API. The list contains no system messages, because that API does
+   * not accept them there.
+   */
   anthropic(): Json[] {
     const exchanges = exchangesOf(this, (file) => file.suitsAnthropic());
     const last = exchanges.at(-1);
@@ -23,7 +26,7 @@ export class History extends Array<HistoryMessage> {
     return exchanges.filter(({ role }) => role === "user" || role === "assistant").flatMap(anthropic);
   }
 
-  /** The AI SDK's model messages. */
+  /** Returns the history as model messages for the AI SDK. */
   aiSdk(): Json[] {
     const withNames = !this.some((message) => olderMessages.has(message));
     return exchangesOf(this, (file) => file.suitsAiSdk()).flatMap((exchange) => aiSdk(exchange, withNames));

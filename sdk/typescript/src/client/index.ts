@@ -64,36 +64,46 @@ export type { ScheduleOwner, ScheduleRun, ScheduleTerms, ScheduleView };
 export type { TaskUsage, UsageQuery, UsageSum } from "./usage.js";
 export type { BulkOptions, BulkResult, NotifyOptions, Rule, RuleView, Tags, TaskFilter, TaskView };
 
-/** The options of `submit`. Those of a turn need a `conversation`. */
+/** The options of `submit`. The options from `TurnOptions` that apply only to turns require a `conversation`. */
 export interface SubmitOptions extends TaskOptions, TurnOptions {
-  /** Makes the task a turn of the conversation with this name. */
+  /** Submits the task as a turn in the named conversation. */
   conversation?: string;
-  /** The end user that the task is for. */
+  /** The id of the end user that the task belongs to. */
   user?: string;
 }
 
-/** What an end user's token allows and says. */
+/** The permissions and claims of an end-user token. */
 export interface TokenOptions {
-  /** The capabilities or agents' ids that the user may address. */
+  /** The capability names or agent ids to which the user can send messages. */
   targets: string[];
-  /** What the worker finds in `task.claims`. */
+  /** Custom claims. The handler reads them from `task.claims`. */
   claims?: Fields;
-  /** The tags that the end user's tasks get. */
+  /** The tags to add to every task that is submitted with the token. */
   tags?: Tags;
-  /** Default: an hour. */
+  /** The lifetime in milliseconds. The default is one hour. */
   expiresInMs?: number;
 }
 
-/** Submits tasks and reads their answers. */
+/** Submits tasks and reads their results. */
 export class Client {
   readonly #api: Api;
 
-  /** The default key is `MUSTER_CLIENT_KEY` or else `MUSTER_KEY`, from the environment or ./.env. */
+  /**
+   * The default key is `MUSTER_CLIENT_KEY`, or `MUSTER_KEY` if that is not set. These variables are read from the
+   * environment or from `./.env`.
+   */
   constructor(options: ConnectionOptions = {}) {
     this.#api = new Api(options, "MUSTER_CLIENT_KEY");
   }
 
-  /** Submits a task to a task type, a capability, an agent or a deal. */
+  /**
+   * Submits a task and returns its handle. The target can be a task type, a capability name, an agent or a deal.
+   *
+   * ```ts
+   * const task = await client.submit("shout", "hello");
+   * for await (const text of task.textStream()) console.log(text);
+   * ```
+   */
   submit<In extends Schema, Out extends Schema>(
     target: TaskType<In, Out>,
     input: Accepted<In>,
@@ -113,21 +123,34 @@ export class Client {
     return TaskHandle.submitted(this.#api, task, options, type);
   }
 
-  /** An earlier task. With its `type`, its result is parsed. */
+  /** Returns a handle for an existing task. Pass the task `type` to parse the result with its output schema. */
   task<In extends Schema, Out extends Schema>(id: string, type: TaskType<In, Out>): TaskHandle<Parsed<Out>>;
   task(id: string): TaskHandle;
   task(id: string, type?: TaskType): TaskHandle {
     return new TaskHandle(this.#api, id, false, type);
   }
 
-  /** The conversation of this name, an end user's or else the client's own. Its first turn creates it. */
+  /**
+   * Returns a handle for the named conversation. Muster creates the conversation when you send its first message.
+   *
+   * Pass `user` to access a conversation of that end user. Otherwise, the conversation belongs to the client.
+   *
+   * ```ts
+   * const chat = client.conversation("support-1");
+   * const turn = await chat.send("good morning", { target: "shout" });
+   * await turn.result();
+   * for (const message of await chat.history()) console.log(message.role, message.text);
+   * ```
+   */
   conversation(name: string, { user }: { user?: string | null | undefined } = {}): Conversation {
     return new Conversation(this.#api, name, user ?? undefined);
   }
 
   /**
-   * An end user's conversations, or else the client's own, the one with the newest turn first. With `search`, only those
-   * whose title has all its words. It gives 100 unless `limit` says otherwise.
+   * Returns up to `limit` conversations (100 by default), most recently active first.
+   *
+   * Pass `user` to list the conversations of that end user instead of the client's conversations. Pass `search` to list
+   * only conversations whose title contains every search word.
    */
   async conversations({
     user,
@@ -144,65 +167,77 @@ export class Client {
     return this.#api.list(`/api/v1/conversations?${query.toString()}`, limit);
   }
 
-  /** Stores a file, for a message's `files` or for an input. It expires after a day unless a task gets it. */
+  /**
+   * Uploads a file. Pass the result in the `files` option or in the input of a task. The file expires after one day if
+   * no task uses it.
+   */
   upload(data: FileData, options?: UploadOptions): Promise<StoredFile> {
     return new Transfers(this.#api).upload(data, options);
   }
 
-  /** The content of a stored file, or of one in a `data:` URL. */
+  /** Returns the content of a stored file or a `data:` URL. External URLs are rejected. */
   read(file: FileLike): Promise<Uint8Array<ArrayBuffer>> {
     return new Transfers(this.#api).read(file);
   }
 
-  /** Like `read`, but in pieces. */
+  /** Yields the content of a stored file or a `data:` URL in chunks. */
   readStream(file: FileLike): AsyncGenerator<Uint8Array, void> {
     return new Transfers(this.#api).readStream(file);
   }
 
-  /** Writes a file to a path, which gets all of it or nothing. */
+  /** Downloads a file to `path`. The write is atomic, so a failed download does not leave a partial file. */
   download(file: FileLike, path: string): Promise<void> {
     return new Transfers(this.#api).download(file, path);
   }
 
-  /** A signed address, which needs no key. A link or `data:` URL that Muster does not store is its own address. */
+  /**
+   * Returns a signed URL for downloading the file without a key. By default, the URL is valid for one hour. If the file
+   * is not stored in Muster, its URL is returned unchanged.
+   */
   fileUrl(file: FileLike, options?: FileUrlOptions): Promise<string> {
     return new Transfers(this.#api).url(file, options);
   }
 
-  /** The newest tasks that match a filter; 100 unless `limit` says otherwise. */
+  /** Returns the tasks that match a filter, newest first. The default `limit` is 100. */
   tasks(options: TaskListOptions = {}): Promise<TaskView[]> {
     return listTasks(this.#api, options);
   }
 
-  /** The questions that wait for staff in this client's tasks and their descendants, newest task first. */
+  /**
+   * Returns the unanswered questions that are addressed to your staff (the `owner`). The list covers this client's
+   * tasks and their descendants, newest task first.
+   */
   questions(filter: QuestionFilter = {}): Promise<OpenQuestion[]> {
     return listQuestions(this.#api, filter);
   }
 
-  /** Acts on all of this client's tasks that match, and is safe to repeat. */
+  /** Retries, cancels or answers every task of this client that matches the filter. The call is safe to repeat. */
   bulk(action: "retry" | "cancel" | "answer", options: BulkOptions): Promise<BulkResult> {
     return bulk(this.#api, action, options);
   }
 
   /**
-   * Sends an event to this client's tasks with these tags that are open or await a retry, and counts them. With a `key` it
-   * is safe to repeat. Throws `Conflict` at its end if a task has refused the event.
+   * Sends an event to this client's tasks that have the given tags, and returns the number of recipients. Only tasks
+   * that are unfinished or waiting for a retry receive the event.
+   *
+   * Pass an idempotency `key` to make the call safe to repeat. If a task rejects the event, the call continues with the
+   * remaining tasks and then throws `Conflict`.
    */
   notify(tags: Tags, name: string, body?: unknown, options: NotifyOptions = {}): Promise<number> {
     return notify(this.#api, tags, eventRequest(name, body, options));
   }
 
-  /** Creates or replaces a rule of this client's owner. */
+  /** Creates or replaces a rule in the account that owns this client. Returns the rule and its current usage. */
   async rule(name: string, rule: Rule): Promise<RuleView> {
     return declare(this.#api, pathOf("rules", name), { ...rule, match: explicitEntries(rule.match) });
   }
 
-  /** The owner's rules, each with its use. */
+  /** Returns all rules of the account that owns this client, including the current usage of each rule. */
   rules(): Promise<RuleView[]> {
     return this.#api.request("GET", "/api/v1/rules");
   }
 
-  /** Deletes a rule, if there is one of that name. */
+  /** Deletes the named rule. Does nothing if the rule does not exist. */
   async deleteRule(name: string): Promise<void> {
     try {
       await this.#api.request("DELETE", pathOf("rules", name));
@@ -211,7 +246,13 @@ export class Client {
     }
   }
 
-  /** Creates or replaces a schedule. The same timing keeps its next time. */
+  /**
+   * Creates or replaces a schedule, and returns the schedule with its upcoming run times (`next_times`). Replacing a
+   * schedule without changing its timing does not move the next run.
+   *
+   * If you pass `conversation`, each run adds a turn to that conversation. The input becomes the turn's instruction,
+   * which the end user does not see.
+   */
   schedule<In extends Schema, Out extends Schema>(
     name: string,
     target: TaskType<In, Out>,
@@ -229,53 +270,66 @@ export class Client {
     return declare(this.#api, pathOf("schedules", name) + queryOf({ user }), request);
   }
 
-  /** An end user's schedules, or else the client's own, sorted by name. */
+  /**
+   * Returns the client's schedules, sorted by name. Pass `user` to list the schedules of that end user instead. Each
+   * schedule includes its `next_times` and its recent `runs`.
+   */
   schedules(owner: ScheduleOwner = {}): Promise<ScheduleView[]> {
     return listSchedules(this.#api, `/api/v1/schedules${queryOf(owner)}`);
   }
 
-  /** One schedule of an end user, or else of the client. */
+  /** Returns the named schedule. Pass `user` if the schedule belongs to an end user. */
   async getSchedule(name: string, owner: ScheduleOwner = {}): Promise<ScheduleView> {
     return this.#api.request("GET", pathOf("schedules", name) + queryOf(owner));
   }
 
-  /** Pauses a schedule. It stays paused when it is declared again. */
+  /** Pauses a schedule. The schedule stays paused even if you declare it again. */
   async pauseSchedule(name: string, owner: ScheduleOwner = {}): Promise<ScheduleView> {
     return this.#api.request("PATCH", pathOf("schedules", name) + queryOf(owner), { paused: true });
   }
 
-  /** Ends a schedule's pause. */
+  /** Resumes a paused schedule. */
   async resumeSchedule(name: string, owner: ScheduleOwner = {}): Promise<ScheduleView> {
     return this.#api.request("PATCH", pathOf("schedules", name) + queryOf(owner), { paused: false });
   }
 
-  /** Runs a schedule now, even a paused one. */
+  /**
+   * Runs a schedule immediately, even if it is paused. The result contains the `outcome` of the run. It also contains
+   * the new `task_id`, or the `reason` why no task was created.
+   */
   async runSchedule(name: string, owner: ScheduleOwner = {}): Promise<ScheduleRun> {
     const path = `${pathOf("schedules", name)}/run${queryOf(owner)}`;
     return this.#api.request("POST", path, { idempotency_key: randomKey() });
   }
 
-  /** Deletes a schedule, and returns whether there was one. The tasks that it has started go on. */
+  /** Deletes a schedule, and returns whether it existed. Tasks that the schedule already started keep running. */
   async deleteSchedule(name: string, owner: ScheduleOwner = {}): Promise<boolean> {
     return deleteSchedule(this.#api, pathOf("schedules", name) + queryOf(owner));
   }
 
-  /** Sums of what the owner's tasks have used. */
+  /** Returns usage totals for the account that owns this client. Each total has the form `{at, value, amounts}`. */
   usage(query: UsageQuery = {}): Promise<UsageSum[]> {
     return usageSums(this.#api, query);
   }
 
-  /** Finds the agents with this capability. Those that are online come first. */
+  /** Returns the agents that have this capability and match the filters. Online agents are listed first. */
   discover(capability: string, filters: DiscoverOptions = {}): Promise<DiscoveredAgent[]> {
     return discover(this.#api, capability, filters);
   }
 
-  /** Yields the agents that are online, and then each that comes or goes. Meanwhile this client's agent is online too. */
+  /**
+   * Yields an event for each agent that is online now, and then an event whenever an agent connects or disconnects.
+   * While you watch, this client's agent also appears as online.
+   */
   watchAgents(options: WatchOptions = {}): AsyncGenerator<AgentChange, void> {
     return watchAgents(this.#api, options);
   }
 
-  /** Sends an agent a message, and returns its id. A string is sent as `{text}`. With a `key` it is safe to repeat. */
+  /**
+   * Sends a message to an agent, and returns the message id.
+   *
+   * A string payload is sent as `{"text": payload}`. Pass an idempotency `key` to make the call safe to repeat.
+   */
   send(
     agent: AgentTarget,
     type: string,
@@ -285,23 +339,26 @@ export class Client {
     return sendMessage(this.#api, agent, type, payload, key ?? randomKey());
   }
 
-  /** The money of this client's agent. */
+  /** Returns the balance of this client's agent. */
   balance(): Promise<Balance> {
     return this.#api.request("GET", "/api/v1/ledger/balance");
   }
 
-  /** The totals of this client's agent: its tasks, messages and revenue. */
+  /** Returns task, message and revenue totals for this client's agent. */
   analytics({ period = "24h" }: AnalyticsOptions = {}): Promise<Analytics> {
     return this.#api.request("GET", `/api/v1/analytics/agents/me/metrics?period=${encodeURIComponent(period)}`);
   }
 
-  /** Creates a team of this client's agent and these members. */
+  /** Creates a team that consists of this client's agent and the given members. Team names do not have to be unique. */
   async createTeam(name: string, members: readonly AgentTarget[] = []): Promise<Team> {
     const ids = await Promise.all(members.map((member) => agentId(this.#api, member)));
     return this.#api.request("POST", "/api/v1/teams", { name, members: ids, idempotency_key: randomKey() });
   }
 
-  /** A token with which an end user's page converses with these targets. */
+  /**
+   * Creates a short-lived token that lets an end user's browser chat with the given targets. Muster adds `tags` to
+   * every task that is submitted with the token.
+   */
   async userToken(user: string, { targets, claims, tags, expiresInMs = 3_600_000 }: TokenOptions): Promise<string> {
     if (!Array.isArray(targets))
       throw new TypeError('name the targets, as in userToken("u42", { targets: ["support"] })');
@@ -312,7 +369,8 @@ export class Client {
     } catch (error) {
       if (!(error instanceof Unauthorized) || error.code === "unauthenticated") throw error;
       throw new Unauthorized(
-        `Tokens need the key of an app's agent for end users, which \`muster init\` sets up. Muster said: ${error.message}`,
+        "Only an app's agent for end users can create end-user tokens. Use the key of that agent, which `muster " +
+          `init\` creates. The server responded: ${error.message}`,
         error.code,
       );
     }

@@ -46,7 +46,8 @@ export function asScheduledInput(input: unknown, isTyped: boolean, hasOptions: b
   const isDocument = typeof input === "object" && input !== null;
   if (isTyped && isDocument && (hasOptions || isMessage(sent) || isText(sent))) return JSON.stringify(input);
   if (hasOptions && typeof input !== "string" && !isText(sent)) {
-    const message = "options need a text or a typed object as the input, unless conversation is null";
+    const message =
+      "to use `options` in this schedule, pass a string or a typed object as the input, or set conversation: null";
     throw new InvalidRequest(message, "invalid_payload");
   }
   return input;

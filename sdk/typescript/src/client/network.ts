@@ -39,7 +39,7 @@ function tunnel(proxy: Proxy, target: URL): Promise<Duplex> {
   const path = `${target.hostname}:${portOf(target)}`;
   const agent = new (moduleFor(new URL(proxy.origin)).Agent)();
   const request = toProxy(proxy, { method: "CONNECT", path, headers: { host: path }, agent });
-  const timer = setTimeout(() => request.destroy(new Error("the proxy does not answer")), TUNNEL_WITHIN_MS);
+  const timer = setTimeout(() => request.destroy(new Error("the proxy did not respond")), TUNNEL_WITHIN_MS);
   return new Promise<Duplex>((resolve, reject) => {
     request.on("error", reject).end();
     request.on("connect", ({ statusCode = 0 }, socket) => {

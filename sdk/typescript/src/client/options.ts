@@ -3,85 +3,120 @@
 import type { Attachment } from "./file-values.js";
 
 type Maybe<T> = T | null | undefined;
-/** An editor suggests these. Any string fits, since the server refuses a wrong one. */
+/**
+ * A string type with suggested values for autocompletion. The compiler accepts any string, and the server rejects
+ * invalid values.
+ */
 type OneOf<Names extends string> = Names | (string & {});
 
-/** Names and values by which filters and rules select tasks. */
+/** Key-value labels on a task. Filters and rules use tags to select tasks. */
 export type Tags = Readonly<Record<string, string | number>>;
-/** A decimal number from 0. */
+/** A non-negative decimal number. */
 export type Amount = number | string;
-/** By meter, such as `{ cost: "0.50" }`. */
+/** Maps meter names to amounts, as in `{"cost": "0.50"}`. A meter is a named usage counter. */
 export type Amounts = Readonly<Record<string, Amount>>;
 
 /** The options that tasks and turns share. */
 interface CommonOptions {
-  /** In the marketplace: only these agents of the audience may take the task. */
+  /** In the marketplace: restricts the task to these agents. The agents must also be in the `audience`. */
   agents?: Maybe<readonly string[]>;
-  /** In the marketplace: who may take the task. It is `owner` (the default), `anybody` or a team's id. */
+  /**
+   * In the marketplace: specifies which agents can claim the task. Use `owner` (the default) for your own agents,
+   * `anybody` for all agents, or a team id.
+   */
   audience?: Maybe<string>;
-  /** The capability that is asked for, if the target is an agent's id. */
+  /** The capability to request when the target is an agent. */
   capability?: Maybe<string>;
-  /** The task fails if it is still open this long after its creation. Default: the delay plus 7 days. */
+  /**
+   * The task fails if it has not ended this many milliseconds after its creation. The default is 7 days plus
+   * `delay_ms`.
+   */
   deadline_ms?: Maybe<number>;
-  /** How long the task waits before its first attempt; up to 30 days. */
+  /** The delay before the task can start, in milliseconds. The maximum is 30 days. */
   delay_ms?: Maybe<number>;
-  /** The API's name for `user`, the end user that the task is for. */
+  /** The id of the task's end user. This is the name of the `user` option in the REST API. */
   external_client?: Maybe<string>;
-  /** Makes it safe to submit again: a known key gives the earlier task. */
+  /**
+   * An idempotency key. If you submit the same key again, Muster returns the existing task instead of creating a new
+   * task.
+   */
   key?: Maybe<string>;
-  /** How long a worker that uses REST keeps the task without a request. Default: a minute. */
+  /**
+   * A worker that uses the REST API loses the task if it sends no request for this many milliseconds. The default is
+   * one minute.
+   */
   lease_ms?: Maybe<number>;
-  /** In the marketplace: the highest price that the client accepts. Providers never see it. */
+  /** In the marketplace: the highest price that the client accepts. Providers never see this value. */
   max_price?: Maybe<string | number>;
-  /** Your own JSON, up to 4 KiB, which the handler finds in `task.metadata`. */
+  /** Custom JSON data of up to 4 KiB. The handler reads it from `task.metadata`. */
   metadata?: unknown;
-  /** In the marketplace: only agents with at least this reputation may take the task. */
+  /** In the marketplace: only agents with at least this reputation can claim the task. */
   min_reputation?: Maybe<number>;
-  /** Any JSON, such as a model's name, which the handler finds in `task.options`. */
+  /** Custom JSON options, such as a model name. The handler reads them from `task.options`. */
   options?: unknown;
-  /** In the marketplace: what is held from the client, and paid to the provider at completion. */
+  /**
+   * In the marketplace: the price of the task. Muster moves this amount from the client into escrow, and pays the
+   * provider when the task completes.
+   */
   price?: Maybe<string | number>;
-  /** `urgent`, `normal` (the default) or `idle`. It orders only your own tasks. */
+  /** `urgent`, `normal` (the default) or `idle`. The priority affects only the order among your own tasks. */
   priority?: Maybe<OneOf<"urgent" | "normal" | "idle">>;
-  /** Sends the task straight to this agent, as a target that is an agent's id does. */
+  /** Sends the task directly to this agent. This is equivalent to passing the agent id as the target. */
   provider_agent_id?: Maybe<string>;
-  /** How long a worker on a socket keeps the task without any activity on it. Default: 10 minutes. */
+  /**
+   * A worker that uses a WebSocket loses the task if the task has no activity for this many milliseconds. The default
+   * is 10 minutes.
+   */
   quiet_ms?: Maybe<number>;
-  /** In the marketplace: delays the payment this long after the result. */
+  /**
+   * In the marketplace: the time that the client has to review the result before the provider is paid, in milliseconds.
+   */
   review_ms?: Maybe<number>;
-  /** Names and values for filters and rules. Children and retries inherit them. */
+  /** Key-value labels for filters and rules. Child tasks and retries inherit the tags. */
   tags?: Maybe<Tags>;
-  /** How many attempts may fail or be lost in all. Default: 3, counted anew after each completed step. */
+  /**
+   * The task fails after this many failed or lost attempts in total. If you omit this option, the limit is 3 and the
+   * count resets after each completed step.
+   */
   tries_max?: Maybe<number>;
-  /** What the task and its descendants may use together, by meter. */
+  /** The usage limit for each meter, such as `cost`. The task and all its descendants share this budget. */
   budget?: Maybe<Amounts>;
-  /** What happens once the `budget` is spent. Default: `fail`. */
+  /** Specifies whether the task waits, fails or asks for approval when its `budget` is spent. The default is `fail`. */
   if_spent?: Maybe<OneOf<"wait" | "fail" | "ask">>;
-  /** The totals up to which a spent budget asks the end user instead of the owner. */
+  /** The highest budget that the end user can approve for each meter. Requests for a higher budget go to the owner. */
   user_budget_max?: Maybe<Amounts>;
 }
 
-/** The options of a task, by the names that the REST API has for them. */
+/** The options of a task. The option names are the same as in the REST API. */
 export interface TaskOptions extends CommonOptions {
-  /** What the handler finds in `task.files`. */
+  /** The files to attach. The handler reads them from `task.files`. */
   files?: Maybe<readonly Attachment[]>;
-  /** In the marketplace: a signed agreement, which sets the provider and the price. */
+  /** In the marketplace: the id of a signed agreement, which determines the provider and the price. */
   agreement_id?: Maybe<string>;
-  /** In the marketplace: the most that the provider may `charge`. It is held in escrow, and the rest is refunded. */
+  /**
+   * In the marketplace: the maximum total that the provider can `charge`. Muster reserves this amount in escrow, and
+   * refunds the unused part when the task ends.
+   */
   up_to?: Maybe<string | number>;
-  /** Makes it a child of a task that you work on. */
+  /** Creates the task as a child of the given task. Your agent must be working on that parent task. */
   parent_task_id?: Maybe<string>;
 }
 
-/** The options of a conversation's turn, by the names that the REST API has for them. */
+/** The options of a conversation turn. The option names are the same as in the REST API. */
 export interface TurnOptions extends CommonOptions {
-  /** Earlier messages from elsewhere, as `{role, parts}`. Only for a turn without a previous one. */
+  /**
+   * Earlier messages to import into the conversation, each in the form `{role, parts}`. This option is allowed only if
+   * the turn has no previous turn.
+   */
   context?: Maybe<readonly object[]>;
-  /** Files that become parts of the message. */
+  /** The files to attach to the message. */
   files?: Maybe<readonly Attachment[]>;
-  /** What happens if another turn is open: `queue` (the default), `interrupt` or `reject`. */
+  /** Specifies what happens if another turn has not ended yet: `queue` (the default), `interrupt` or `reject`. */
   if_busy?: Maybe<OneOf<"queue" | "interrupt" | "reject">>;
-  /** The turn to follow, for a regenerated or edited message. `null` starts the conversation over. */
+  /**
+   * The id of the turn after which the conversation continues. Use this option to regenerate an answer or edit a
+   * message. Pass `null` to restart the conversation from the beginning.
+   */
   previous_task_id?: Maybe<string>;
 }
 
@@ -149,7 +184,7 @@ function distance(from: string, to: string): number {
 /** Once for each name. An unknown option is no error, since a newer server may know it. */
 export function warnOfUnknown(subject: string, options: object, known: string[], related: string[] = []): void {
   for (const [name, value] of Object.entries(options)) {
-    const warning = `"${name}" is no option of ${subject}.`;
+    const warning = `"${name}" is not an option of ${subject}.`;
     if (value === undefined || known.includes(name) || warned.has(warning)) continue;
     warned.add(warning);
     const [nearest] = [...known, ...related]

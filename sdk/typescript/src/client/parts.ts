@@ -6,27 +6,27 @@ import type { Fields, Json, Question } from "./values.js";
 type Common = {
   id?: string | undefined;
   name?: string | undefined;
-  /** Says that the part is complete, so that no later one extends it. */
+  /** Marks the part as complete, so later parts are not appended to it. */
   done?: boolean | undefined;
-  /** The id of the `task` part of the sub-agent that has written it. */
+  /** Set if a sub-agent wrote this part. The value is the id of the `task` part that represents the sub-agent. */
   parent?: string | undefined;
-  /** Fields for a particular protocol, such as the AI SDK's. */
+  /** Additional fields for a specific protocol, such as the AI SDK protocol. */
   extra?: Fields | undefined;
-  /** Its place in the stream, which only a reader gets. */
+  /** The sequence number of the part. This field is present only on parts that you read from a stream. */
   seq?: number;
 };
 
 /** A piece of the answer's text. */
 export type TextPart = Common & { type: "text"; text: string };
-/** A piece of the model's thinking. */
+/** A piece of the model's reasoning. */
 export type ReasoningPart = Common & { type: "reasoning"; text?: string | undefined };
-/** A call of a tool. A later part with the same id continues its `arguments`, and needs no `name`. */
+/** A tool call. To stream the `arguments`, write further parts with the same id. Only the first part needs a `name`. */
 export type ToolCallPart<Arguments = string> = Common & {
   type: "tool_call";
   id: string;
   arguments?: Arguments | undefined;
 };
-/** The result of the tool call whose id is `call`. It has `output`, `error` or `denied`. */
+/** The result of a tool call. `call` is the id of that tool call. The part contains `output`, `error` or `denied`. */
 export type ToolResultPart = Common & {
   type: "tool_result";
   call: string;
@@ -34,28 +34,37 @@ export type ToolResultPart = Common & {
   error?: Json;
   denied?: boolean | undefined;
 };
-/** A stored file, or a link that Muster never fetches. */
+/** A stored file or an external URL. Muster never fetches external URLs. */
 export type FilePart = Common & {
   type: "file";
   url: string;
   media_type: string;
-  /** The id of a stored file whose `url` is its content or a signed address. */
+  /**
+   * The id of the stored file. This field is set when `url` has been replaced with the file content or with a signed
+   * URL.
+   */
   file_id?: string | undefined;
   size?: number | undefined;
 };
-/** Your own JSON. If it is `transient`, the history leaves it out. */
+/** Custom JSON data. Set `transient` to omit the part from the conversation history. */
 export type DataPart = Common & { type: "data"; name: string; data: Json; transient?: boolean | undefined };
 /** The status of a sub-agent or a child task. */
 export type TaskPart = Common & { type: "task"; id: string; status?: string; task_id?: string | undefined };
-/** A steering message that the handler has taken. */
+/**
+ * A steering message that the handler has read. A steering message is user input that was sent while the task was
+ * running.
+ */
 export type MessagePart = Common & { type: "message"; id: string; text: string };
-/** An event that only one protocol knows. */
+/** An event that is specific to one protocol. */
 export type RawPart = Common & { type: "raw"; protocol: string; event: Json };
-/** A point from which any worker can continue the task. `task.step` writes it. */
+/** Marks a checkpoint from which any worker can continue the task. `task.step` writes this part. */
 export type StepPart = Common & { type: "step" };
-/** The questions that the task has begun to wait for. Only the server writes it. */
+/** Lists the questions that the task is now waiting on. Only the server writes this part. */
 export type WaitPart = Common & { type: "wait"; questions: Question[]; expires_at: string };
-/** The answer to a question, `by` the `client` or by `default`. Only the server writes it. */
+/**
+ * The answer to a question. `by` is `client` if a client answered, or `default` if the default answer was used. Only
+ * the server writes this part.
+ */
 export type AnswerPart = Common & {
   type: "answer";
   question: string;
@@ -65,10 +74,13 @@ export type AnswerPart = Common & {
   by: string;
   task_id?: string;
 };
-/** Another attempt has begun. Discard the parts after `keep_seq`, except `wait` and `answer`; with `restored`, all. */
+/**
+ * Signals that a new attempt has started. Discard the parts whose `seq` is greater than `keep_seq`, but keep any `wait`
+ * and `answer` parts. If `restored` is true, discard all parts.
+ */
 export type RestartPart = Common & { type: "restart"; keep_seq: number; restored?: boolean };
 
-/** What a handler may write. It may give a call's arguments as an object. */
+/** Any part that a handler can write. A handler can pass the arguments of a tool call as an object. */
 export type WorkerPart<Arguments = unknown> =
   | TextPart
   | ReasoningPart
@@ -82,10 +94,10 @@ export type WorkerPart<Arguments = unknown> =
 
 /** @hidden */
 type FieldOf<Union> = Union extends unknown ? keyof Union : never;
-/** The same union, but a field such as `part.text` can be read before `type` is looked at. */
+/** Lets you read a field of a union, such as `part.text`, without first narrowing on `type`. */
 type Exclusive<Union, Field extends PropertyKey = FieldOf<Union>> = Union extends unknown
   ? Union & { [Name in Exclude<Field, keyof Union>]?: undefined }
   : never;
 
-/** What a caller reads. */
+/** Any part that a client can read from a stream. */
 export type Part = Exclusive<WorkerPart<string> | StepPart | WaitPart | AnswerPart | RestartPart>;

@@ -18,7 +18,7 @@ const UNREAD_FRAMES_MAX = 10_000;
 export interface WatchOptions {
   /** Watches only the agents with this capability. */
   capability?: string | undefined;
-  /** Ends the watching. */
+  /** Abort this signal to stop watching. */
   signal?: AbortSignal | undefined;
 }
 
@@ -76,7 +76,7 @@ export async function* watchAgents(api: Api, options: WatchOptions): AsyncGenera
     options.signal?.throwIfAborted();
     // A browser does not tell why a socket was refused. This request does, and it also renews the key.
     await api.request("GET", "/api/v1/capabilities?limit=1");
-    let error = api.unreachable("its WebSocket was closed");
+    let error = api.unreachable("the WebSocket was closed");
     for await (const [event, payload] of eventsOf(api, options)) {
       if (event === "presence_state") {
         [failures, hasJoined] = [0, true];

@@ -2,7 +2,7 @@
 
 import type { AgentSummary } from "./discovery.js";
 
-/** An agent has come online or gone offline. */
+/** Reports that an agent came online or went offline. An agent is online while it has at least one open connection. */
 export interface AgentChange {
   type: "online" | "offline";
   agent: AgentSummary;

@@ -2,40 +2,54 @@
 
 import type { Amounts, Tags } from "./options.js";
 
-/** What a rule allows. */
+/** The limits that a rule enforces. */
 export interface RuleLimits {
-  /** How many tasks workers may have at once; 0 is a pause. */
+  /** The maximum number of tasks that can run at the same time. Set it to 0 to pause the matching tasks. */
   running?: number;
-  /** How many submitted tasks may be open at once. A further submission is rejected with `open_limit_reached`. */
+  /**
+   * The maximum number of submitted tasks that can be unfinished at the same time. Further submissions are rejected
+   * with `open_limit_reached`.
+   */
   open?: number;
-  /** How much of each meter a period may have. The meter `tasks` counts starts. */
+  /**
+   * The maximum usage per period for each meter, such as `tokens`. The built-in meter `tasks` counts how many tasks
+   * start.
+   */
   use?: Amounts;
 }
 
 /** A limit on the tasks that have certain tags. */
 export interface Rule extends RuleLimits {
-  /** The tags that a task must have, `capability`, `user` and `conversation` among them. */
+  /**
+   * The rule applies only to tasks that have these tags. You can also match on `capability`, `user` and `conversation`.
+   */
   match?: Tags;
-  /** A tag, such as `org`. Each of its values has the limits to itself. */
+  /** The name of a tag, such as `org`. The limits apply separately to each value of this tag. */
   per?: string;
-  /** The period of `use`. */
+  /** The length of the period to which the `use` limits apply, in milliseconds. */
   every_ms?: number;
-  /** In place of `every_ms`. */
+  /** Applies the `use` limits per calendar day or month. Use this option instead of `every_ms`. */
   every?: "day" | "month";
-  /** The zone in which a day or month begins, such as `Europe/Berlin`. */
+  /** The time zone that determines when a day or month starts, such as `Europe/Berlin`. */
   time_zone?: string;
-  /** Makes `use` a budget, and says what happens once that is spent. */
+  /**
+   * Turns the `use` limits into a budget. When the budget is spent, tasks wait, fail or ask for approval, depending on
+   * this value.
+   */
   then?: "wait" | "fail" | "ask";
-  /** Whether the values of `per` take turns in a queue. */
+  /** If true, queued tasks are dispatched in round-robin order across the values of the `per` tag. */
   fair?: boolean;
-  /** Other limits for single values of `per`. */
+  /** Overrides the limits for specific values of the `per` tag. */
   exceptions?: Record<string, RuleLimits>;
 }
 
-/** A stored rule, with how much of it is in use. */
+/** A stored rule and its current usage. */
 export interface RuleView extends Rule {
   name: string;
-  /** Where it may not do what was meant. The library logs these when it is declared. */
+  /**
+   * Warnings about settings that are probably mistakes. The library also logs these warnings when you make the
+   * declaration.
+   */
   warnings?: string[];
   in_use: { running: number | null; open?: number | null; held: number; used: Record<string, string> | null };
 }

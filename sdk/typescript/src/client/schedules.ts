@@ -21,61 +21,76 @@ const OWN_OPTIONS = [
   "conversation",
 ];
 
-/** A schedule's timing (one of `cron`, `every_ms`, `at` and `after_ms`), and the options of each run's task. */
+/**
+ * The timing of a schedule and the options for the tasks that it creates. Set exactly one of `cron`, `every_ms`, `at`
+ * and `after_ms`.
+ */
 export interface ScheduleTerms extends Omit<TaskOptions, "files" | "key" | "parent_task_id" | "external_client"> {
-  /** Five fields, or six with the second first, or a name such as `@daily`. */
+  /**
+   * A cron expression with five fields, or a shortcut such as `@daily`. In an expression with six fields, the first
+   * field is the seconds.
+   */
   cron?: string | undefined;
-  /** An interval of a second or more. */
+  /** The interval between runs. The minimum is one second. */
   every_ms?: number | undefined;
-  /** One time. With a `time_zone`, a text needs no offset. */
+  /** Runs once at this time. A string must include a UTC offset unless you set `time_zone`. */
   at?: Date | string | undefined;
-  /** One time, so long from now. Each further declaration moves it. */
+  /** Runs once after this delay. Declaring the schedule again restarts the delay. */
   after_ms?: number | undefined;
-  /** With `after_ms`: further declarations postpone the run until at most this long after the first. */
+  /**
+   * Limits how long repeated declarations can postpone an `after_ms` schedule. The limit is measured from the first
+   * declaration.
+   */
   latest_ms?: number | undefined;
-  /** Such as `Europe/Berlin`. */
+  /** The time zone for `cron` and `at`, such as `Europe/Berlin`. The default is UTC. */
   time_zone?: string | undefined;
-  /** What a run does if the last run's task is still open. */
+  /** Specifies what happens when a run is due while the task of the previous run is still unfinished. */
   if_busy?: "skip" | "queue" | "interrupt" | undefined;
-  /** How late a run may begin, as after an outage. */
+  /** The maximum time by which a run can start late, for example after an outage. */
   late_ms?: number | undefined;
-  /** Delays each run by a part of this time that is fixed for the name. */
+  /**
+   * Delays each run by up to this duration, so that many schedules do not start at once. The delay is derived from the
+   * schedule name, so it is the same for every run.
+   */
   spread_ms?: number | undefined;
   /**
-   * Makes each run a turn of this conversation, with the input as its instruction. In a handler the default is its
-   * task's.
+   * Each run adds a turn to this conversation, and the input becomes the turn's hidden instruction. In a handler, the
+   * default is the conversation of the current task.
    */
   conversation?: string | null | undefined;
 }
 
-/** The end user whose schedule it is. Without one it is the client's own. */
+/** Specifies the end user who owns a schedule. If you omit `user`, the schedule belongs to the client. */
 export interface ScheduleOwner {
   user?: string | null | undefined;
 }
 
-/** One of a schedule's times, or a run by hand. */
+/** One run of a schedule, started either automatically or manually. */
 export interface ScheduleRun {
   due_at: string;
   outcome: "started" | "skipped" | "missed" | "refused";
   task_id: string | null;
-  /** Why it has no task. */
+  /** The reason why the run did not create a task. */
   reason: string | null;
 }
 
-/** A stored schedule. It also has the other fields that the REST API gives. */
+/** A stored schedule. The object also contains all other fields that the REST API returns. */
 export interface ScheduleView extends Fields {
   name: string;
   external_client: string | null;
   conversation: string | null;
   task: Fields;
   paused: boolean;
-  /** Where it may not do what was meant. The library logs these when it is declared. */
+  /**
+   * Warnings about settings that are probably mistakes. The library also logs these warnings when you make the
+   * declaration.
+   */
   warnings?: string[];
-  /** Up to three; none while it is paused. */
+  /** The times of up to three upcoming runs. The list is empty while the schedule is paused. */
   next_times: string[];
-  /** The time beyond which further declarations cannot postpone its run. */
+  /** The latest time to which repeated declarations can postpone the run. */
   latest_at?: string | null;
-  /** The last ten, newest first. */
+  /** The last ten runs, newest first. */
   runs: ScheduleRun[];
 }
 
@@ -110,7 +125,7 @@ export function scheduleRequest(
   // Passed on to the task, a misspelt `timezone` would leave the schedule in UTC.
   const lettersOf = (name: string): string => name.replaceAll("_", "").toLowerCase();
   const meant = Object.keys(rest).flatMap((name) => OWN_OPTIONS.filter((own) => lettersOf(own) === lettersOf(name)));
-  if (meant.length > 0) throw new TypeError(`a schedule's option is spelt "${meant.join('" and "')}"`);
+  if (meant.length > 0) throw new TypeError(`a schedule option is misspelt: use "${meant.join('" and "')}"`);
   warnOfUnknown("a task", rest, TASK_OPTIONS, OWN_OPTIONS);
   const terms: TaskOptions = rest;
   const [name, type] = resolve(target);

@@ -2,7 +2,7 @@
 
 import type { Fields } from "./values.js";
 
-/** A Standard Schema, such as one of Zod or Valibot. */
+/** A schema that implements the Standard Schema interface, such as a Zod or Valibot schema. */
 export interface Schema<Output = unknown, Input = unknown> {
   readonly "~standard": {
     readonly validate: (value: unknown) => unknown;
@@ -10,9 +10,9 @@ export interface Schema<Output = unknown, Input = unknown> {
   };
 }
 
-/** What a schema takes. */
+/** The input type of a schema. */
 export type Accepted<S extends Schema> = NonNullable<S["~standard"]["types"]>["input"];
-/** What a schema makes of its input. */
+/** The output type of a schema after parsing. */
 export type Parsed<S extends Schema> = NonNullable<S["~standard"]["types"]>["output"];
 
 interface Issue {
@@ -37,7 +37,7 @@ function fieldOf({ path = [] }: Issue): string {
 export async function check(schema: Schema, given: unknown): Promise<Checked> {
   const { value, issues } = (await schema["~standard"].validate(given)) as { value?: unknown; issues?: Issue[] };
   if (!issues) return { value };
-  const [first = { message: "it does not fit" }] = issues;
+  const [first = { message: "the value does not match the schema" }] = issues;
   return { misfit: { field: fieldOf(first), reason: first.message } };
 }
 

@@ -6,14 +6,14 @@ import type { Tags } from "./options.js";
 import { explicitEntries } from "./unset-values.js";
 import { type Fields, type OpenQuestion, randomKey, type TaskView } from "./values.js";
 
-/** Selects tasks. A time may also be a text: a day, or an age such as `2h`. */
+/** The filters for selecting tasks. Time fields also accept a string with a date, or with an age such as `2h`. */
 export interface TaskFilter {
   capability?: string;
   created_after?: Date | string;
   created_before?: Date | string;
   /** The `type` of the task's error. */
   error_type?: string;
-  /** The name of the step that the task's error names. */
+  /** The name of the step that caused the task to fail. */
   failed_step?: string;
   /** `pending`, `in_progress`, `completed`, `failed` or `cancelled`. */
   status?: string;
@@ -21,36 +21,39 @@ export interface TaskFilter {
   user?: string;
 }
 
-/** Selects questions by the tasks that ask them. */
+/**
+ * Filters questions by the properties of the task that asked them. Time fields also accept a string with a date, or
+ * with an age such as `2h`.
+ */
 export type QuestionFilter = Pick<TaskFilter, "capability" | "created_after" | "created_before" | "tags" | "user">;
 
-/** Which tasks `tasks` lists. */
+/** The options of `Client.tasks`. */
 export interface TaskListOptions extends TaskFilter {
-  /** Default: 100. */
+  /** The maximum number of tasks to return. The default is 100. */
   limit?: number;
-  /** Also lists the descendants of this client's tasks. */
+  /** If true, the list also includes child tasks at any depth. */
   descendants?: boolean;
 }
 
-/** Which tasks `bulk` acts on, and how. */
+/** The task filters and other options of `Client.bulk`. */
 export interface BulkOptions extends TaskFilter {
-  /** For `answer`: the question's id. */
+  /** The id of the question to answer. Only the `answer` action uses this option. */
   question?: string;
-  /** For `answer`: the answer. */
+  /** The answer to send. Only the `answer` action uses this option. */
   value?: unknown;
-  /** Only counts the tasks. */
+  /** If true, the matching tasks are counted but not changed. */
   dryRun?: boolean;
-  /** Called after each hundred tasks. */
+  /** Called after every 100 tasks. */
   onProgress?: (result: BulkResult) => void;
 }
 
-/** How far a bulk action has come. */
+/** The progress of a bulk action. */
 export interface BulkResult {
-  /** The tasks that matched at its start, counted up to 10,000. */
+  /** The number of tasks that matched when the action started. The count is capped at 10,000. */
   matching: number;
-  /** How many tasks it has acted on. */
+  /** The number of tasks to which the action has been applied. */
   done: number;
-  /** The tasks that did not allow it. */
+  /** The tasks for which the action was rejected. Each entry has a `task_id`, a `code` and a `message`. */
   refused: { task_id: string; code: string; message: string }[];
 }
 
@@ -74,7 +77,10 @@ export function fieldsOf(filter: object, names: Record<string, string> = FIELDS)
   const entries = Object.entries(filter).map(([name, value]: [string, TaskFilter[keyof TaskFilter] | null]) => {
     // Left out in silence, either would select more tasks than were meant.
     if (!Object.hasOwn(names, name) || value === undefined || value === null)
-      throw new TypeError(`${name}: ${JSON.stringify(value)} is no filter of tasks`);
+      throw new TypeError(
+        `${name}: ${JSON.stringify(value)} is not a valid task filter: check the name, and omit filters whose ` +
+          "value is null or undefined",
+      );
     const field = names[name];
     if (value instanceof Date) return [field, value.toISOString()];
     return [field, typeof value === "object" ? JSON.stringify(explicitEntries(value)) : `${value}`];
@@ -114,7 +120,7 @@ export async function bulk(api: Api, action: string, options: BulkOptions): Prom
 
 /** The options of `notify`. */
 export interface NotifyOptions {
-  /** Makes it safe to repeat: a task takes one event of a name under each key. */
+  /** An idempotency key. A task ignores an event if it already received an event with the same name and key. */
   key?: string | undefined;
 }
 
@@ -142,7 +148,7 @@ export async function notify(api: Api, tags: Tags, event: Fields): Promise<numbe
   const [first] = refused;
   if (!first) return count;
   throw new Conflict(
-    `${count} tasks have the event, and ${refused.length} have refused it: ${first.message}`,
+    `${count} tasks received the event, but ${refused.length} rejected it: ${first.message}`,
     first.code,
     { refused },
   );

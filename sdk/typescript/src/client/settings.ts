@@ -29,7 +29,10 @@ export function findUrl(given: string | undefined): string {
   return origin.replace(/^ws/, "http") + pathname.replace(/(\/api\/v1)?\/*$/, "");
 }
 
-/** Gives a key that may change. If it gives nothing, as after a user has signed out, the request fails. */
+/**
+ * A function that returns the current key. If the function returns no key, for example after the user signs out, the
+ * request fails.
+ */
 export type KeyFunction = () => string | null | undefined | Promise<string | null | undefined>;
 
 function asKey(given: unknown, otherwise: string): string {
@@ -50,10 +53,10 @@ export class Key {
       this.#renew = given;
       return;
     }
-    const missing = `Set ${name} to an agent's key, or run \`muster dev\` in this folder to get one.`;
+    const missing = `Set ${name} to an agent key, or run \`muster dev\` in this folder to create one.`;
     this.latest = asKey(given || setting([name, "MUSTER_KEY"]), missing);
     const isToken = this.latest.includes(".");
-    if (!isToken) this.advice = `: set ${name} to the key of one of its agents`;
+    if (!isToken) this.advice = `: set ${name} to the key of an agent on that server`;
   }
 
   get isRenewable(): boolean {
@@ -61,7 +64,7 @@ export class Key {
   }
 
   async current(): Promise<string> {
-    if (this.#renew) this.latest = asKey(await this.#renew(), "The key's function gave no key or token.");
+    if (this.#renew) this.latest = asKey(await this.#renew(), "The `key` function did not return a key or token.");
     return this.latest;
   }
 }

@@ -16,7 +16,7 @@ import { withTrace } from "./tracing.js";
 import { explicitOptions } from "./unset-values.js";
 import { type Fields, isFields, randomKey } from "./values.js";
 
-export const ONLY_CALLS_STREAM = "`stream` is an option only of task.call(), which waits for its one child";
+export const ONLY_CALLS_STREAM = "only task.call() accepts the `stream` option";
 
 function submission(target: string | undefined, fields: Fields): Fields {
   if (fields.stream) throw new TypeError(ONLY_CALLS_STREAM);
@@ -58,7 +58,7 @@ export function taskRequest(
   if (!isTyped && files?.length) input = inputWith(input, files);
   if (options !== undefined) {
     input ??= {};
-    if (!isFields(input)) throw new TypeError("options need an input that is a text or an object");
+    if (!isFields(input)) throw new TypeError("to use `options`, pass a string or an object as the input");
     input = { ...input, options };
   }
   return submission(target, { ...fields, input });

@@ -6,20 +6,26 @@ import type { TaskOptions } from "./options.js";
 import { resolve, type TaskType } from "./task-type.js";
 import { isFields } from "./values.js";
 
-/** A signed agreement. As the target of a task, it sets the provider and the price. It pays for one task. */
+/**
+ * A signed price agreement that is valid for one task. Pass the deal as the target of a task to hire the agent at the
+ * agreed price.
+ */
 export interface Deal {
   agreementId: string;
   providerAgentId: string;
-  /** The capability that it is for, if its terms name one. */
+  /** The capability that the deal covers, if the terms specify a capability. */
   capability: string | null;
   /** The agreed price, as a decimal string. */
   amount: string;
 }
 
-/** An agent's id or DID, or an agent that `discover` has found. */
+/** An agent id, a decentralized identifier (DID), or an agent returned by `discover`. */
 export type AgentTarget = string | { id: string; capability?: string | undefined };
 
-/** Where a task goes: to a capability, to an agent, or to the provider of a deal. */
+/**
+ * The recipient of a task. A target can be a capability name, an agent id, a DID, an agent returned by `discover`, or a
+ * deal.
+ */
 export type Target = AgentTarget | Deal;
 
 interface Addressed<Options> {
@@ -47,7 +53,10 @@ export function addressed<Options extends TaskOptions>(given: Target | TaskType,
     return { target, type, options, recordedAs: target };
   }
   if (agreementId && (options.agreement_id ?? agreementId).toLowerCase() !== agreementId.toLowerCase())
-    throw new InvalidRequest("`agreement_id` differs from the deal's agreement: leave it out", "invalid_payload");
+    throw new InvalidRequest(
+      "`agreement_id` differs from the id in the deal: omit `agreement_id` when the target is a deal",
+      "invalid_payload",
+    );
   const capability = options.capability ?? fields.capability ?? undefined;
   const agreement_id = agreementId ?? options.agreement_id ?? undefined;
   const recordedAs = [agent, capability, agreement_id].filter(Boolean).join(" ");
@@ -61,7 +70,10 @@ export async function agentId(api: Api, agent: AgentTarget): Promise<string> {
   const name = agentName(agent);
   if (isId(name)) return name;
   if (!isDid(name))
-    throw new InvalidRequest(`${name} is not an agent: give an id, a DID or a result of discover`, "invalid_payload");
+    throw new InvalidRequest(
+      `${name} is not an agent: pass an agent id, a DID or a result of discover()`,
+      "invalid_payload",
+    );
   try {
     return (await api.request<{ id: string }>("GET", pathOf("agents", name))).id;
   } catch (error) {

@@ -19,7 +19,7 @@ import {
 
 /** The options for reading a task's answer. */
 export interface ReadOptions {
-  /** Ends the reading, not the task. */
+  /** Abort this signal to stop reading. The task keeps running. */
   signal?: AbortSignal;
 }
 
@@ -30,10 +30,13 @@ export type StreamEvent =
   | { event: "stream.error"; error: unknown }
   | { event: "stream.done"; result: unknown };
 
-/** A task, as its caller sees it. `Client.submit` and `Client.task` give one. */
+/** A handle for reading and controlling a submitted task. `Client.submit` and `Client.task` return a handle. */
 export class TaskHandle<Output = Json> {
   readonly id: string;
-  /** Whether its submission had a `key` that Muster knew, and so made no new task. */
+  /**
+   * True if a task with the same idempotency `key` already existed. In that case, the handle refers to the existing
+   * task.
+   */
   readonly existed: boolean;
   readonly #api: Api;
   readonly #path: string;
@@ -60,9 +63,12 @@ export class TaskHandle<Output = Json> {
   }
 
   /**
-   * The parts as they come, each with its `seq`. Throws `TaskFailed` if the task does not complete.
-   * `{type: "restart", keep_seq}` takes back the parts after that seq, except `wait` and `answer`.
-   * With `restored` it takes back all parts, because the store was restored from a backup.
+   * Yields the parts of the task's output as they arrive. Each part has a sequence number, `seq`. Throws `TaskFailed`
+   * if the task fails or is cancelled.
+   *
+   * If you receive a `restart` part, discard the earlier parts whose `seq` is greater than its `keep_seq`. Keep any
+   * `wait` and `answer` parts. If the `restart` part has `restored` set, the server was restored from a backup, and you
+   * must discard all earlier parts.
    */
   async *parts({ signal }: ReadOptions = {}): AsyncGenerator<Part, void> {
     let storedSeq = 0;
@@ -73,7 +79,11 @@ export class TaskHandle<Output = Json> {
     for await (const data of this.#events(0, signal)) {
       switch (data.event) {
         case "stream.joined":
-          if (data.truncated) throw new NotFound("the task's stream has expired; read its result", "stream_expired");
+          if (data.truncated)
+            throw new NotFound(
+              "the task's stream has expired: call result() to get the task's result instead",
+              "stream_expired",
+            );
           storedSeq = data.seq;
           break;
         case "stream.restart":
@@ -104,7 +114,10 @@ export class TaskHandle<Output = Json> {
     }
   }
 
-  /** The answer's text as it comes. Throws `Restarted` if another worker takes some of it back. */
+  /**
+   * Yields the text of the answer as it arrives. Throws `Restarted` if another worker takes over the task and discards
+   * text that you already received.
+   */
   async *textStream(options: ReadOptions = {}): AsyncGenerator<string, void> {
     let textSeq = 0;
     for await (const part of this.parts(options)) {
@@ -112,12 +125,18 @@ export class TaskHandle<Output = Json> {
         textSeq = Number(part.seq);
         yield part.text ?? "";
       } else if (part.type === "restart" && textSeq > Number(part.keep_seq)) {
-        throw new Restarted("another worker took over; discard the text and read again", "restarted");
+        throw new Restarted(
+          "another worker took over the task and restarted its output: discard the text received so far, and " +
+            "read the stream again",
+          "restarted",
+        );
       }
     }
   }
 
-  /** Waits for what the handler returns. Throws `TaskFailed`. */
+  /**
+   * Waits for the task to end, and returns the handler's result. Throws `TaskFailed` if the task fails or is cancelled.
+   */
   async result({ signal }: ReadOptions = {}): Promise<Output> {
     let output: unknown;
     for await (const data of this.#events(Number.MAX_SAFE_INTEGER, signal)) {
@@ -129,12 +148,12 @@ export class TaskHandle<Output = Json> {
     return (this.#type ? await decodeOutput(this.#type, output) : output) as Output;
   }
 
-  /** The task as it is now, in the form that the client's `tasks` lists. */
+  /** Returns the current state of the task, in the same format as the items of `Client.tasks`. */
   get(): Promise<TaskView> {
     return this.#api.request("GET", this.#path);
   }
 
-  /** The questions that are open now, those of its children included. */
+  /** Returns the unanswered questions of the task and its child tasks. */
   async questions(): Promise<Question[]> {
     return (await this.#api.turn(this.id)).questions;
   }
@@ -144,22 +163,35 @@ export class TaskHandle<Output = Json> {
     await this.#api.request("POST", `${this.#path}/answers`, { answers: [{ question: id, value }] });
   }
 
-  /** Steers the task, or answers its first open `ask`. */
+  /**
+   * Sends a steering message, which is additional user input for a running task. If the task has unanswered `ask`
+   * questions, the text answers the first question instead.
+   */
   async send(text: string): Promise<void> {
     await this.#api.request("POST", `${this.#path}/messages`, { content: text, idempotency_key: randomKey() });
   }
 
-  /** Sends it an event, which is kept until its handler receives it. */
+  /**
+   * Sends an event to the task. Muster stores the event until the handler receives it. Pass an idempotency `key` to
+   * make the call safe to repeat.
+   */
   async notify(name: string, body?: unknown, options: NotifyOptions = {}): Promise<void> {
     await this.#api.request("POST", `${this.#path}/events`, eventRequest(name, body, options));
   }
 
-  /** Cancels the task and its open children; with `descendants`, also all that completed ones left running. */
+  /**
+   * Cancels the task and its unfinished child tasks. Set `descendants` to also cancel background tasks that were
+   * started by children that have already completed.
+   */
   async cancel({ descendants }: { descendants?: boolean } = {}): Promise<void> {
     await this.#api.request("POST", `${this.#path}/cancel`, { descendants, idempotency_key: randomKey() });
   }
 
-  /** Continues a failed or cancelled task as a new one. `from` is the first step to run again, or "start". */
+  /**
+   * Retries a failed or cancelled task as a new task, which reuses the results of completed steps.
+   *
+   * To repeat completed steps, set `from` to the first step that should run again. Pass "start" to repeat all steps.
+   */
   async retry({ from, ...others }: { from?: string | number } = {}): Promise<TaskHandle<Output>> {
     warnOfUnknown("a retry", others, ["from"]);
     const { id } = await this.#api.request<{ id: string }>("POST", `${this.#path}/retry`, {
@@ -169,17 +201,19 @@ export class TaskHandle<Output = Json> {
     return new TaskHandle(this.#api, id, false, this.#type);
   }
 
-  /** Its steps, questions, calls and sleeps so far, without their results. */
+  /**
+   * Returns the steps, questions, calls and sleeps that the task has recorded so far. Their results are not included.
+   */
   async steps(): Promise<StepView[]> {
     return this.#api.list(`${this.#path}/steps`);
   }
 
-  /** What the task has used, by meter. */
+  /** Returns the task's usage for each meter. */
   usage(): Promise<TaskUsage> {
     return this.#api.request("GET", `${this.#path}/usage`);
   }
 
-  /** Gives some meters of its budget new totals. */
+  /** Sets new budget limits for the given meters, such as `cost`. The limits of other meters do not change. */
   async setBudget(budget: Amounts): Promise<void> {
     await this.#api.request("PUT", `${this.#path}/budget`, explicitOptions({ budget }));
   }

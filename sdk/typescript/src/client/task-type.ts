@@ -6,18 +6,24 @@ import { warnOfUnknown } from "./options.js";
 import { check, type Checked, jsonSchemaOf, type Schema } from "./schema.js";
 import type { Json } from "./values.js";
 
-/** Stands for a schema that was left out. */
+/** The default schema type, which accepts any JSON value. */
 export type AnySchema = Schema<Json, Json>;
 
 /** The schemas of a task's input and output. */
 export interface TaskSchemas<In extends Schema = AnySchema, Out extends Schema = AnySchema> {
   input?: In | undefined;
   output?: Out | undefined;
-  /** The JSON Schema that doors and the console show. By default it is that of `input`, if its library gives one. */
+  /**
+   * The JSON Schema that protocol endpoints and the console show for the input. By default, it is generated from
+   * `input` if the schema library supports that.
+   */
   inputSchema?: object | undefined;
 }
 
-/** A capability with its schemas, which a worker and its callers share. `taskType` makes one. */
+/**
+ * A capability name with its input and output schemas, created by `taskType`. Use the same task type in the worker and
+ * in its clients.
+ */
 export interface TaskType<In extends Schema = AnySchema, Out extends Schema = AnySchema> extends TaskSchemas<In, Out> {
   capability: string;
 }
@@ -28,20 +34,23 @@ export const SCHEMA_OPTIONS = ["input", "output", "inputSchema"];
 export class TypeMismatch extends TaskFailed {}
 
 /**
- * Declares a capability's types, as in `taskType("refund", { input: Order, output: Receipt })`, with any Standard
- * Schema.
+ * Declares the input and output types of a capability, as in `taskType("refund", { input: Order, output: Receipt })`.
+ * You can use any Standard Schema library.
  */
 export function taskType<In extends Schema = AnySchema, Out extends Schema = AnySchema>(
   capability: string,
   schemas: TaskSchemas<In, Out>,
 ): TaskType<In, Out> {
   if (typeof capability !== "string")
-    throw new TypeError('name the capability first, as in taskType("refund", { input: Order })');
+    throw new TypeError('the first argument must be the capability name, as in taskType("refund", { input: Order })');
   warnOfUnknown("a task type", schemas, SCHEMA_OPTIONS);
   const { input, output, inputSchema } = schemas;
   for (const [side, schema] of Object.entries({ input, output })) {
     if (schema !== undefined && typeof schema?.["~standard"]?.validate !== "function")
-      throw new TypeError(`the ${side} of "${capability}" cannot be checked: it is no Standard Schema`);
+      throw new TypeError(
+        `the ${side} of "${capability}" cannot be validated: pass a Standard Schema, such as a Zod or Valibot ` +
+          "schema",
+      );
   }
   return { capability, input, output, inputSchema };
 }
@@ -55,7 +64,10 @@ export function inputSchemaOf({ capability, input, inputSchema }: TaskType): obj
     return inputSchema ?? (input && jsonSchemaOf(input));
   } catch (cause) {
     const reason = (cause as Error).message;
-    throw new TypeError(`the input of "${capability}" has no JSON Schema, so give inputSchema: ${reason}`, { cause });
+    throw new TypeError(
+      `the input of "${capability}" cannot be converted to JSON Schema, so you must set inputSchema: ${reason}`,
+      { cause },
+    );
   }
 }
 

@@ -9,7 +9,10 @@ import { mediaTypeOf } from "./media-types.js";
 import type { Disk } from "./route.js";
 import { explicitOptions } from "./unset-values.js";
 
-/** The content of a file to store. A string is the file's text. A file on disk is `{ path }`. */
+/**
+ * The content of a file to upload. A string is treated as the content itself. To upload a file from disk, pass
+ * `{ path }`.
+ */
 export type FileData =
   | Blob
   | ArrayBuffer
@@ -19,31 +22,35 @@ export type FileData =
   | ReadableStream<Uint8Array>
   | AsyncIterable<Uint8Array | string>;
 
-/** The name and type of a file to store. */
+/** The name and media type of a file to upload. */
 export interface UploadOptions {
-  /** Default: that of the `File` or the path. */
+  /** The file name. By default, it is taken from the `File` object or the path. */
   name?: string | undefined;
-  /** Default: that of the `Blob`, or else a guess from the name. */
+  /** The media type. By default, it is taken from the `Blob` or guessed from the file name. */
   mediaType?: string | undefined;
 }
 
-/** How long a signed address is valid. */
+/** The options for creating a signed URL. */
 export interface FileUrlOptions {
-  /** Default: an hour. */
+  /** The lifetime in milliseconds. The default is one hour. */
   expiresInMs?: number | undefined;
 }
 
 const isInline = (url: string): boolean => /^data:/i.test(url);
 
 function onDisk(): Disk {
-  if (!disk) throw new TypeError("there are no paths here: use a Blob, or read()");
+  if (!disk)
+    throw new TypeError("file paths are not available in this runtime: upload a Blob, or download with read()");
   return disk;
 }
 
 export function nameOf(data: FileData, given: string | undefined): string {
   if (given) return given;
   if (typeof data === "string")
-    throw new TypeError("a string is uploaded as the file's text, and needs a name; a file on disk is { path }");
+    throw new TypeError(
+      "a string is uploaded as the content of the file, so it needs a name. Pass `name`, or pass { path } to " +
+        "upload a file from disk",
+    );
   const { name, path } = (data ?? {}) as { name?: unknown; path?: unknown };
   const own = typeof path === "string" ? path.split(/[\\/]/).at(-1) : name;
   return typeof own === "string" && own ? own : "file";
@@ -59,7 +66,7 @@ async function withBlob<T>(data: FileData, use: (blob: Blob) => Promise<T>): Pro
     if ("getReader" in data) return use(await new Response(data).blob());
     if ("path" in data && typeof data.path === "string") return use(await onDisk().open(data.path));
   }
-  throw new TypeError("a file's data is a Blob, bytes, a text, a stream or { path }");
+  throw new TypeError("file data must be a Blob, bytes, a string, a stream or { path }");
 }
 
 export class Transfers {
@@ -75,7 +82,10 @@ export class Transfers {
     const given = nameOf(data, options.name);
     const mediaType = options.mediaType || (data instanceof Blob && data.type) || mediaTypeOf(given);
     if (/[^ -~]/.test(mediaType))
-      throw new InvalidRequest(`${JSON.stringify(mediaType)} is no media type`, "invalid_payload");
+      throw new InvalidRequest(
+        `${JSON.stringify(mediaType)} is not a valid media type: use a value such as application/pdf`,
+        "invalid_payload",
+      );
     // Half of a surrogate pair has no UTF-8.
     const query = `name=${encodeURIComponent(given.replace(/\p{Surrogate}/gu, "\ufffd"))}`;
     const path = `/api/v1/files?${query}${this.#taskQuery("&")}`;
@@ -137,5 +147,9 @@ function storedId(file: FileLike): string {
   const id = idOf(file);
   if (id) return id;
   const link = JSON.stringify(urlOf(file).slice(0, 200));
-  throw new InvalidRequest(`${link} is no file that Muster stores, and Muster fetches no links`, "foreign_file");
+  throw new InvalidRequest(
+    `${link} is not a file stored in Muster. Muster does not fetch links, so download external URLs with an HTTP ` +
+      "client",
+    "foreign_file",
+  );
 }

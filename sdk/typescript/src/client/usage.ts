@@ -4,34 +4,37 @@ import type { Api } from "./api.js";
 import type { Tags } from "./options.js";
 import { fieldsOf } from "./selection.js";
 
-/** Decimal strings, by meter. */
+/** Maps meter names to totals, which are decimal strings. */
 type Sums = Record<string, string>;
 
-/** Which sums `usage` gives. */
+/** The filters and grouping options of `Client.usage`. */
 export interface UsageQuery {
-  /** A tag, such as `org`. Each of its values gets a sum. */
+  /** The name of a tag to group by, such as `org`. The result has a separate total for each value of this tag. */
   per?: string;
-  /** Gives a sum for each hour or day. */
+  /** Groups the totals by hour or by day. */
   every?: "hour" | "day";
   tags?: Tags;
-  /** A time may also be a text: a day, or an age such as `2h`. By default it is 30 days ago. */
+  /** The start of the time range. A string can contain a date, or an age such as `2h`. The default is 30 days ago. */
   since?: Date | string;
   before?: Date | string;
 }
 
-/** What was used in the period that begins `at`, by the tasks with one `value` of the tag `per`. */
+/**
+ * The usage total for one group of tasks. `at` is the start of the period, and `value` is the value of the tag that you
+ * grouped by.
+ */
 export interface UsageSum {
   at: string | null;
   value: string | null;
   amounts: Sums;
 }
 
-/** What one task has used. */
+/** The usage of one task. */
 export interface TaskUsage {
   own: Sums;
-  /** Together with its descendants. */
+  /** The combined usage of the task and its descendants. */
   tree: Sums;
-  /** By the names of its steps. */
+  /** The usage of each step, keyed by step name. */
   steps: Record<string, Sums>;
   budget: Sums | null;
 }

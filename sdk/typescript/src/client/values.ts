@@ -4,27 +4,35 @@ import type { Part } from "./parts.js";
 
 export type { Part };
 
-/** JSON whose form only the application knows. */
+/** Any JSON value. Your application defines its structure. */
 // eslint-disable-next-line @typescript-eslint/no-explicit-any
 export type Json = any;
 /** A JSON object. */
 export type Fields = Record<string, unknown>;
 
-/** What a task has asked, with the `id` under which it is answered. */
+/** A question that a task asked. Use its `id` to answer it. */
 export interface Question extends Fields {
   id: string;
   kind: "approval" | "input" | "tool";
   prompt?: string;
-  /** Who may answer it. An end user may not answer a question that is for the `owner`. */
+  /**
+   * Specifies who can answer the question. With `owner`, your staff or backend must answer, and the end user cannot.
+   */
   to?: "client" | "owner";
-  /** Other fields, by protocol. A budget's question has `budget`, with decimal strings by meter. */
+  /**
+   * Additional fields, including protocol-specific fields. A request for more budget contains
+   * `{"budget": {"total": ..., "more": ...}}`. Both values map meter names to decimal strings.
+   */
   extra?: Fields & { budget?: { total: Record<string, string>; more: Record<string, string> } };
 }
 
-/** A question that waits for staff. `client.task(task_id).answer(id, value)` answers it. */
+/** An unanswered question that is addressed to your staff. Answer it with `client.task(task_id).answer(id, value)`. */
 export interface OpenQuestion extends Question {
   to: "owner";
-  /** The task that asks. `capability`, `external_client`, `tags` and `created_at` are that task's. */
+  /**
+   * The id of the task that asked the question. The fields `capability`, `external_client`, `tags` and `created_at`
+   * also describe this task.
+   */
   task_id: string;
   capability: string;
   external_client: string | null;
@@ -32,37 +40,37 @@ export interface OpenQuestion extends Question {
   created_at: string;
 }
 
-/** A message of a conversation, with the parts of its answer. Its `id` is that of its task. */
+/** One message of a conversation, together with the answer. `id` is the id of the task that handles the turn. */
 export interface Turn extends Fields {
   id: string;
   status: string;
   message: { parts: Part[] } | null;
-  /** Whether its message is an instruction. An end user then gets `message` as `null`. */
+  /** True if the message is a hidden instruction. When an end user reads such a turn, `message` is `null`. */
   is_instruction?: boolean;
   context: { role: string; parts: Part[] }[] | null;
   parts: Part[];
   questions: Question[];
 }
 
-/** A conversation in a list. */
+/** One item in a list of conversations. */
 export interface ConversationView {
   id: string;
-  /** The `id` of its chat. */
+  /** The name of the conversation. Use it as the chat `id`. */
   name: string;
-  /** At first, the beginning of the first message. */
+  /** The title of the conversation. The default is the beginning of the first message. */
   title: string;
   metadata: Json;
-  /** The task of its newest turn. */
+  /** The task id of the newest turn. */
   head_task_id: string | null;
   version: number;
   created_at: string;
   updated_at: string;
 }
 
-/** Where a task stands. The last three are final. */
+/** The status of a task. `completed`, `failed` and `cancelled` are final. */
 export type TaskStatus = "pending" | "in_progress" | "completed" | "failed" | "cancelled";
 
-/** A task as the REST API shows it. */
+/** A task as returned by the REST API. */
 export interface TaskView {
   id: string;
   capability: string;
@@ -74,35 +82,38 @@ export interface TaskView {
   metadata?: unknown;
   claims?: Fields;
   tags?: Record<string, string>;
-  /** The rule that it waits for. */
+  /** The name of the rule that is keeping the task queued. */
   held_by?: string;
   external_client?: string | null;
   parent_task_id?: string;
   conversation_id?: string;
   is_instruction?: boolean;
-  /** The schedule that has started it. */
+  /** The schedule that started this task, if any. */
   schedule?: { name: string; due_at: string };
   deadline_at?: string;
   tries?: number;
-  /** Why it is parked, such as `input` or `tasks`. */
+  /** The reasons why the task is parked, such as `input` or `tasks`. */
   waiting_for?: string[];
   client_agent_id?: string;
   provider_agent_id?: string | null;
   price?: string | null;
-  /** The most that its provider may charge. */
+  /** The maximum total that the provider can charge for the task. */
   up_to?: string;
-  /** How much of `up_to` has been paid. */
+  /** The total that the provider has charged so far. */
   charged?: string;
   escrow?: "none" | "held" | "released" | "refunded";
   agreement_id?: string | null;
-  /** Set if it handles a message, an offer or a vote. */
+  /** Present if the task handles a message, an offer or a vote. */
   trigger?: { from_agent_id: string; message_id?: string | null; expires_at: string };
   questions?: Question[];
-  /** Set if it is a cleanup. Only its worker gets the `output` and `error` of the task that deferred it. */
+  /**
+   * For a cleanup task, this is the outcome of the task that called `defer`. Only the worker that runs the cleanup
+   * receives `output` and `error`.
+   */
   outcome?: { task_id: string; status: "completed" | "failed" | "cancelled"; output?: unknown; error?: unknown };
 }
 
-/** A step, question, call or sleep of a task. It also has the other fields that the REST API gives. */
+/** A recorded step, question, call or sleep. The object also contains all other fields that the REST API returns. */
 export interface StepView extends Fields {
   number: number;
   kind: string;

@@ -13,21 +13,21 @@ const ENDED = ["completed", "failed", "cancelled"];
 
 /** The options of `musterAgents`. */
 export interface MusterAgentsOptions {
-  /** Default: `MUSTER_URL`, from the environment or ./.env. */
+  /** The URL of the Muster server. The default is `MUSTER_URL` from the environment or from `./.env`. */
   url?: string | undefined;
-  /** For each of CopilotKit's agent ids, a capability or an agent's id. */
+  /** Maps each CopilotKit agent id to a Muster capability name or agent id. */
   targets: Record<string, string>;
-  /** Gives an end user's token for the `id` that `identifyUser` has returned. */
+  /** Returns an end-user token. The argument is the user `id` that `identifyUser` returned. */
   token: (user: string) => string | Promise<string>;
 }
 
-/** Names a thread, and the end user that it belongs to. */
+/** Identifies a thread and the end user who owns it. */
 export interface ThreadRequest {
   threadId: string;
   ownerId?: string | undefined;
 }
 
-/** CopilotKit's `AgentRunner`. It keeps nothing, so any process can serve any request. */
+/** An implementation of CopilotKit's `AgentRunner`. The runner is stateless, so any process can serve any request. */
 class MusterRunner {
   readonly #url: string;
   readonly #targets: Map<string, string>;
@@ -40,12 +40,12 @@ class MusterRunner {
     this.#token = token;
   }
 
-  /** Each end user has thread ids of their own, so no id leads to another's thread. */
+  /** Always returns true. Thread ids are scoped to each end user, so a user cannot access another user's threads. */
   isThreadAccessible(): boolean {
     return true;
   }
 
-  /** The run goes through the request's own copy of the agent, to which the runtime has added its middleware. */
+  /** Runs the agent that is passed in the request, including the middleware that the CopilotKit runtime added. */
   run({
     agent,
     input,
@@ -66,7 +66,7 @@ class MusterRunner {
     });
   }
 
-  /** Gives the thread's history, and follows its running turn. */
+  /** Emits the history of the thread, and then streams the running turn if there is one. */
   connect({ threadId, agentId, ownerId }: ThreadRequest & { agentId?: string | undefined }): Observable<BaseEvent> {
     const target = this.#target(agentId);
     const client = this.#client(ownerId);
@@ -84,13 +84,13 @@ class MusterRunner {
     });
   }
 
-  /** Whether the thread has an open turn. */
+  /** Returns whether the thread has an unfinished turn. */
   async isRunning({ threadId, ownerId }: ThreadRequest): Promise<boolean> {
     const [newest] = (await askThread<Turn[]>(this.#client(ownerId), threadId, "GET", "/turns?limit=1")) ?? [];
     return newest !== undefined && !ENDED.includes(newest.status);
   }
 
-  /** Cancels the thread's open turns, which ends their runs on every page. */
+  /** Cancels the unfinished turns of the thread. The run stops in every browser that shows the thread. */
   async stop({ threadId, ownerId }: ThreadRequest): Promise<boolean> {
     return (await askThread(this.#client(ownerId), threadId, "POST", "/stop")) !== undefined;
   }
@@ -104,14 +104,19 @@ class MusterRunner {
   /** With the backend's key in place of a token, a page could answer the questions that are for the app's staff. */
   #client(user: string | undefined): UserClient {
     if (!user)
-      throw new Unauthorized("Give CopilotRuntime an `identifyUser`: threads belong to users.", "unauthenticated");
+      throw new Unauthorized(
+        "Pass `identifyUser` to CopilotRuntime, because every thread must belong to an end user.",
+        "unauthenticated",
+      );
     return new UserClient({ url: this.#url, token: () => this.#token(user) });
   }
 }
 
 export type { MusterRunner };
 
-/** The options `agents` and `runner` of a `CopilotRuntime`, which also needs `identifyUser`. */
+/**
+ * Returns the `agents` and `runner` options for a `CopilotRuntime`. You must also pass `identifyUser` to the runtime.
+ */
 export function musterAgents(options: MusterAgentsOptions): {
   agents: Record<string, HttpAgent>;
   runner: MusterRunner;

@@ -4,7 +4,7 @@ import type { Instance } from "./instance.js";
 import { AgentId } from "./names.js";
 import { Storage } from "./storage.js";
 
-/** An agent's `this.ctx`. */
+/** The type of `this.ctx` in a hosted agent. */
 export class AgentContext {
   readonly id: AgentId;
   readonly #instance: Instance;
@@ -25,7 +25,7 @@ export class AgentContext {
     return (this.#storage ??= new Storage(() => this.#instance.database));
   }
 
-  /** Keeps the instance awake until `work` has settled. A rejection is logged. */
+  /** Keeps the instance in memory until the `work` promise settles. If the promise rejects, the error is logged. */
   waitUntil(work: Promise<unknown>): void {
     this.#instance.track(work).catch((error: unknown) => this.#instance.log(error));
   }

@@ -12,7 +12,7 @@ export type Exports = Record<string, unknown> & { hostOptions?: HostOptions; def
 
 /** `undefined` if the file needs Cloudflare's own classes. */
 export async function loadFile(file: string): Promise<Exports | undefined> {
-  if (!existsSync(file)) throw new Error(`there is no file ${file}`);
+  if (!existsSync(file)) throw new Error(`there is no file named ${file}: check the path`);
   installLoader();
   Object.assign(env, process.env);
   try {
@@ -25,7 +25,7 @@ export async function loadFile(file: string): Promise<Exports | undefined> {
     // A package such as @cloudflare/ai-chat imports more of `agents` than this library has.
     if (error instanceof SyntaxError && /^file:.*node_modules.*module 'agents' does not provide/s.test(inspect(error)))
       return undefined;
-    throw new Error(`${file} does not load: ${inspect(error)}`, { cause: error });
+    throw new Error(`${file} failed to load: ${inspect(error)}`, { cause: error });
   }
 }
 
@@ -47,7 +47,8 @@ function classesOf(exported: Exports, aliases: string[]): Record<string, AgentCl
 export function hostFile(exported: Exports, aliases: string[], slots: number | undefined): Host {
   if (exported.default?.fetch) {
     const advice =
-      'If it checks who may connect, move that to the export "hostOptions", or run the project without a file argument.';
+      'If that function checks who may connect, move the check to the export "hostOptions", or run the project ' +
+      "without a file argument.";
     console.error(`muster-agents: the default export's fetch() is not run for requests to agents. ${advice}`);
   }
   const running = host(classesOf(exported, aliases), {

@@ -20,39 +20,54 @@ import {
 } from "./schedule.js";
 import type { SqlBinding, SqlRow } from "./sql/cursor.js";
 
-/** The settings of a class, which it declares as `static options`. */
+/** The settings of an agent class. Declare them as `static options`. */
 export interface AgentOptions {
-  /** With "credential", clients must show a key, token or session of Muster. Default "anyone". */
+  /**
+   * Specifies who can access the instances. With "credential", clients must present a Muster key, token or session.
+   * With "owner", the credential must also belong to the account that owns the class. The default is "anyone".
+   */
   // TypeScript widens the literal of a subclass's `static options` to `string`. Muster refuses any other value.
   access?: "anyone" | "credential" | "owner" | (string & {});
-  /** A message that a host was lost with goes to the next one. Otherwise its sender is closed with 1012. */
+  /**
+   * Controls what happens if a host dies while it handles a message. If true, Muster delivers the message again to the
+   * next host. By default, Muster closes the sender's connection with code 1012.
+   */
   again?: boolean;
-  /** Every text frame goes to `onMessage`, and Muster sends clients no frames of its own. */
+  /** If true, every text frame is passed to `onMessage`, and Muster sends no protocol frames to clients. */
   raw?: boolean;
-  /** The instance that gets the key's tasks and notices, or `false` for none. Default: "default" if the class has a hook for them. */
+  /**
+   * The name of the instance that receives the tasks and notices for the host's agent account. Pass `false` to disable
+   * delivery to this class. If the class defines `onTask` or `onNotice`, the default is "default".
+   */
   marketplace?: string | boolean;
-  /** Tasks from work queues that `onTask` does at once: 10 by default, 0 for none. */
+  /**
+   * The maximum number of queued tasks that `onTask` handles at the same time. The default is 10. Set it to 0 to claim
+   * no tasks from queues.
+   */
   taskSlots?: number;
-  /** Whether clients are told the instance's name. Default true. */
+  /** Whether the instance name is sent to clients when they connect. The default is true. */
   sendIdentityOnConnect?: boolean;
-  /** How long an idle instance stays in memory. Default 30,000. */
+  /** How long an idle instance stays in memory, in milliseconds. The default is 30,000. */
   sleepAfterMs?: number;
-  /** Defaults for schedules, the queue and `retry`. */
+  /** The default retry options for schedules, queued items and the `retry` method. */
   retry?: RetryOptions;
-  /** Accepted and ignored: these tune the hosted platform. */
+  /**
+   * Accepted for compatibility with Cloudflare's Agents SDK. Muster ignores this option, `keepAliveIntervalMs` and
+   * `hungScheduleTimeoutSeconds`.
+   */
   hibernate?: boolean;
   keepAliveIntervalMs?: number;
   hungScheduleTimeoutSeconds?: number;
 }
 
 /**
- * The base class of a hosted agent. Each instance has a name, a state, a database and clients. Override the hooks that
- * it needs.
+ * The base class of a hosted agent. Each instance has a name, a state, a database and connected clients. Override the
+ * hooks that your agent needs.
  */
 export class Agent<Env = unknown, State = unknown, Props = unknown> {
   static options: AgentOptions = {};
 
-  /** The state of an instance that has none stored. */
+  /** The state to use when the instance has no stored state yet. */
   declare initialState: State;
   readonly ctx: AgentContext;
   readonly env: Env;
@@ -60,7 +75,9 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
 
   constructor(ctx: AgentContext, env: Env) {
     if (!(ctx instanceof AgentContext))
-      throw new TypeError("A host makes agents, and a constructor passes its arguments on: super(ctx, env)");
+      throw new TypeError(
+        "Only a host can create an agent. If your class has a constructor, it must call super(ctx, env)",
+      );
     if (
       this.onStateChanged !== Agent.prototype.onStateChanged &&
       this.onStateUpdate !== Agent.prototype.onStateUpdate
@@ -78,7 +95,10 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
     return this.#instance.name;
   }
 
-  /** Aborted when the instance sleeps or moves. Nothing this object does afterwards is stored or sent. */
+  /**
+   * Aborted when the instance goes to sleep or moves to another host. After that, Muster ignores all writes and
+   * messages from this object.
+   */
   get signal(): AbortSignal {
     return this.#instance.signal;
   }
@@ -99,7 +119,10 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
 
   // Hooks
 
-  /** Gets every request and handshake. Override it to check them, and call `super.fetch` to go on. */
+  /**
+   * Receives every HTTP request and WebSocket handshake. Override this method to check requests, and call `super.fetch`
+   * to continue normal handling.
+   */
   async fetch(request: Request): Promise<Response> {
     const accept = scopes.getStore()?.accept;
     if (!accept) return this.onRequest(request);
@@ -108,44 +131,50 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
     return Object.defineProperty(new Response(), "status", { value: 101 });
   }
 
-  /** Runs each time the instance comes into memory. Everything else waits for it. */
+  /** Called each time the instance is loaded into memory. No other event is handled until this hook finishes. */
   onStart(_props?: Props): void | Promise<void> {}
 
-  /** Gives the tags of a new connection, by which `getConnections` finds it. */
+  /** Returns the tags for a new connection. You can filter by these tags in `getConnections`. */
   getConnectionTags(_connection: Connection, _ctx: ConnectionContext): string[] | Promise<string[]> {
     return [];
   }
 
-  /** With `true`, the new client cannot change the state. */
+  /** Return `true` to prevent the new client from changing the state. */
   shouldConnectionBeReadonly(_connection: Connection, _ctx: ConnectionContext): boolean | Promise<boolean> {
     return false;
   }
 
-  /** With `false`, the client never gets identity or state. */
+  /** Return `false` to prevent identity and state frames from being sent to the new client. */
   shouldSendProtocolMessages(_connection: Connection, _ctx: ConnectionContext): boolean | Promise<boolean> {
     return true;
   }
 
-  /** A client has connected, and has been sent the state. Its messages wait until this has finished. */
+  /**
+   * Called after a client has connected and the state has been sent to it. Messages from that client are delivered
+   * after this hook finishes.
+   */
   onConnect(_connection: Connection, _ctx: ConnectionContext): void | Promise<void> {}
 
-  /** A client has sent a message. The next message does not wait for this one. */
+  /** Called when a client sends a message. The next message can be delivered before this hook finishes. */
   onMessage(_connection: Connection, _message: WSMessage): void | Promise<void> {}
 
-  /** A client's connection has ended. */
+  /** Called when a client's connection closes. */
   onClose(_connection: Connection, _code: number, _reason: string, _wasClean: boolean): void | Promise<void> {}
 
-  /** Gets `(connection, error)` if the error belongs to a connection, otherwise `(error)`. What it throws is logged. */
+  /**
+   * Called when an error occurs. The arguments are `(connection, error)` if the error belongs to a connection, and
+   * `(error)` otherwise. Errors thrown by this hook are logged.
+   */
   onError(connectionOrError: unknown, error?: unknown): void | Promise<void> {
     throw error ?? connectionOrError;
   }
 
-  /** Answers an HTTP request to the instance. */
+  /** Handles an HTTP request to the instance. */
   onRequest(_request: Request): Response | Promise<Response> {
     return new Response("Not implemented", { status: 404 });
   }
 
-  /** Throws to refuse a state. Must be synchronous. */
+  /** Validates a state change. Throw an error to reject the change. This hook must be synchronous. */
   validateStateChange(_next: State, _source: Connection | "server"): void {}
 
   /** Runs after the server or a client has changed the state. */
@@ -156,55 +185,67 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   /** The older name of `onStateChanged`. */
   onStateUpdate(_state: State, _source: Connection | "server"): void | Promise<void> {}
 
-  /** Does a task of the marketplace: the result completes it, a throw fails it. What an async generator yields is streamed. */
+  /**
+   * Handles a task that was submitted to this agent. Return a value to complete the task, or throw an error to fail it.
+   * If the method is an async generator, the yielded values are streamed to the client.
+   */
   onTask?(task: Task): unknown;
 
-  /** Gets the events of the key's agent. Returning from a `new_message` acknowledges the message. */
+  /**
+   * Receives the events for the host's agent account. For a `new_message` event, the message is acknowledged when this
+   * hook returns.
+   */
   onNotice?(event: string, payload: unknown): void | Promise<void>;
 
   // Connections
 
-  /** Sends to all clients but these. Clients choose their ids, so a connection itself is the safer way to name one. */
+  /**
+   * Sends a message to all clients except those listed in `without`. Prefer connection objects to ids in that list,
+   * because clients choose their own ids.
+   */
   broadcast(message: WSMessage, without: readonly (string | Connection)[] = []): void {
     this.#instance.clients.broadcast(message, without);
   }
 
-  /** The open connections: all, or those with this tag. */
+  /** Returns the open connections. Pass `tag` to get only the connections that have that tag. */
   getConnections<T = unknown>(tag?: string): Iterable<Connection<T>> {
     const all = this.#instance.clients.open() as Connection<T>[];
     return tag === undefined ? all : all.filter(({ tags }) => tags.includes(tag));
   }
 
-  /** The open connection with this id. Throws if several connections have the id. */
+  /** Returns the open connection with this id. Throws an error if several connections have the id. */
   getConnection<T = unknown>(id: string): Connection<T> | undefined {
     const found = this.#instance.clients.open().filter((connection) => connection.id === id);
     if (found.length > 1) throw new Error(`More than one connection has the id ${id}`);
     return found[0] as Connection<T> | undefined;
   }
 
-  /** Forbids a client to change the state, or with `false` allows it again. */
+  /** Prevents a client from changing the state. Pass `false` to allow changes again. */
   setConnectionReadonly(connection: Connection, readonly = true): void {
     connection.setReadonly(readonly);
   }
 
-  /** Whether the client is forbidden to change the state. */
+  /** Returns whether the client is prevented from changing the state. */
   isConnectionReadonly(connection: Connection): boolean {
     return connection.readonly;
   }
 
-  /** Whether the client gets identity and state; see `shouldSendProtocolMessages`. */
+  /** Returns whether the client receives identity and state frames. See `shouldSendProtocolMessages`. */
   isConnectionProtocolEnabled(connection: Connection): boolean {
     return connection.protocol;
   }
 
-  /** The methods that clients may call, by name. */
+  /** Returns the methods that clients can call, keyed by name. */
   getCallableMethods(): Map<string, CallableOptions> {
     return callableMethods(this);
   }
 
   // Schedules
 
-  /** Runs a method at a date, after so many seconds, or by a cron expression in UTC. Resolves once that is stored. */
+  /**
+   * Schedules a method call. Pass a date, a delay in seconds, or a cron expression in UTC. The promise resolves when
+   * the schedule is stored.
+   */
   async schedule<T = unknown>(
     when: Date | number | string,
     method: keyof this,
@@ -214,7 +255,10 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
     return toSchedule(await this.#instance.timers.add(timingOf(when), String(method), payload, options));
   }
 
-  /** Runs a method every so many seconds. Resolves once that is stored. */
+  /**
+   * Schedules a method call that repeats at an interval, which is given in seconds. The promise resolves when the
+   * schedule is stored.
+   */
   async scheduleEvery<T = unknown>(
     seconds: number,
     method: keyof this,
@@ -224,28 +268,30 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
     return toSchedule(await this.#instance.timers.add({ every_s: seconds }, String(method), payload, options));
   }
 
-  /** Deletes a schedule. Resolves to whether there was such a schedule. */
+  /** Deletes a schedule. Resolves to `true` if the schedule existed. */
   cancelSchedule(id: string): Promise<boolean> {
     return this.#instance.timers.cancel(id);
   }
 
-  /** The schedules that match. A new one is among them once `schedule` has resolved. */
+  /**
+   * Returns the schedules that match the criteria. A new schedule is included after its `schedule` call has resolved.
+   */
   getSchedules<T = unknown>(criteria: ScheduleCriteria = {}): Schedule<T>[] {
     return this.#schedules(criteria);
   }
 
-  /** The schedule with this id. */
+  /** Returns the schedule with this id. */
   getSchedule<T = unknown>(id: string): Schedule<T> | undefined {
     return this.#schedules<T>({}).find((schedule) => schedule.id === id);
   }
 
-  /** `getSchedules` as a promise. */
+  /** The asynchronous version of `getSchedules`. */
   async listSchedules<T = unknown>(criteria: ScheduleCriteria = {}): Promise<Schedule<T>[]> {
     await this.#instance.timers.settled();
     return this.#schedules(criteria);
   }
 
-  /** `getSchedule` as a promise. */
+  /** The asynchronous version of `getSchedule`. */
   async getScheduleById<T = unknown>(id: string): Promise<Schedule<T> | undefined> {
     await this.#instance.timers.settled();
     return this.#schedules<T>({}).find((schedule) => schedule.id === id);
@@ -259,7 +305,10 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
 
   // The queue
 
-  /** Runs a method after those queued before it. Resolves to the item's id once it is stored. */
+  /**
+   * Adds a method call to the instance's queue. Queued calls run in order. Resolves to the item id when the item is
+   * stored.
+   */
   async queue<T = unknown>(
     method: keyof this,
     payload?: T,
@@ -268,7 +317,7 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
     return (await this.#instance.timers.add({ queue: true }, String(method), payload, options)).id;
   }
 
-  /** Removes an item from the queue. Resolves to whether there was one. */
+  /** Removes an item from the queue. Resolves to `true` if the item existed. */
   dequeue(id: string): Promise<boolean> {
     return this.#instance.timers.cancel(id);
   }
@@ -278,18 +327,18 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
     return this.#instance.timers.dequeueWhere(() => true);
   }
 
-  /** Removes the items for this method from the queue. Resolves to their number. */
+  /** Removes all queued calls of this method. Resolves to the number of items removed. */
   dequeueAllByCallback(method: string): Promise<number> {
     return this.#instance.timers.dequeueWhere(({ call }) => call === method);
   }
 
-  /** The queue's item with this id. */
+  /** Returns the queued item with this id. */
   getQueue<T = unknown>(id: string): QueueItem<T> | undefined {
     const found = this.#instance.timers.list("queue").find((entry) => entry.id === id);
     return found && toQueueItem(found);
   }
 
-  /** The items whose payload has `value` under `key`; all without a key. */
+  /** Returns the queued items for which `payload[key]` equals `value`. Omit `key` to get all items. */
   getQueues<T = unknown>(key?: string, value?: unknown): QueueItem<T>[] {
     const all = this.#instance.timers.list("queue").map(toQueueItem<T>);
     return key === undefined
@@ -299,7 +348,7 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
 
   // Life cycle
 
-  /** Keeps the instance in memory until the function that this resolves to is called. */
+  /** Keeps the instance in memory. Resolves to a function that you call to let the instance sleep again. */
   keepAlive(): Promise<() => void> {
     return Promise.resolve(this.#instance.keepAlive());
   }
@@ -309,12 +358,15 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
     return this.#instance.track(work());
   }
 
-  /** Calls `work` until it succeeds, with growing pauses. Throws its last error if it never does. */
+  /**
+   * Calls `work` and retries it with increasing delays until it succeeds. If all attempts fail, the last error is
+   * thrown.
+   */
   retry<T>(work: (attempt: number) => T | Promise<T>, options?: RetryPolicy): Promise<T> {
     return retry(work, { ...this.#instance.hosted.options.retry, ...options }, this.#instance.signal);
   }
 
-  /** Deletes state, database and timers, and closes all sockets with 1001. */
+  /** Deletes the state, database and timers of the instance, and closes all its connections with code 1001. */
   destroy(): Promise<void> {
     return this.#instance.destroy();
   }

@@ -3,7 +3,7 @@
 /** The options of `callable`. */
 export interface CallableOptions {
   description?: string;
-  /** The method's first argument is a `StreamingResponse`. */
+  /** If true, the method receives a `StreamingResponse` as its first argument. */
   streaming?: boolean;
 }
 
@@ -11,13 +11,16 @@ export type Method = (...args: unknown[]) => unknown;
 
 const marked = new WeakMap<object, CallableOptions>();
 
-/** Lets clients call a method: as a decorator, or without a compiler as `callable()(Counter.prototype.add)`. */
+/**
+ * A decorator that lets clients call a method. If your runtime does not support decorators, write
+ * `callable()(Counter.prototype.add)`.
+ */
 export function callable(options: CallableOptions = {}) {
   if (arguments.length > 1) throw new TypeError("Write @callable(), with parentheses");
   // With `experimentalDecorators` the method comes in a descriptor.
   return (target: object, _context?: unknown, descriptor?: PropertyDescriptor): void => {
     const method: unknown = descriptor ? descriptor.value : target;
-    if (typeof method !== "function") throw new TypeError("callable() applies to methods");
+    if (typeof method !== "function") throw new TypeError("callable() can only be applied to methods");
     marked.set(method, options);
   };
 }

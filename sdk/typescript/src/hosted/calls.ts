@@ -7,7 +7,10 @@ import { Deferred } from "../deferred.js";
 import type { Frame } from "./frames.js";
 import type { Reply } from "./reply.js";
 
-/** A result in chunks. Each method returns `false` once the stream has ended or its caller has gone. */
+/**
+ * Streams the result of a method in chunks. Each method returns `false` if the stream has ended or the caller has
+ * disconnected.
+ */
 export class StreamingResponse<Chunk = unknown> {
   readonly #reply: Reply;
   readonly #onEnd: () => void;
@@ -28,7 +31,7 @@ export class StreamingResponse<Chunk = unknown> {
     return !this.isClosed;
   }
 
-  /** Ends the stream, with a last value if there is one. */
+  /** Ends the stream, optionally with a final value. */
   end(final?: unknown): boolean {
     if (this.isClosed) return false;
     this.#reply.doneValue(final);

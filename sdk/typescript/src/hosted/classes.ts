@@ -45,7 +45,10 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
     const name = kebab(className);
     const namesake = hosted.get(name);
     if (namesake?.Class === Class) continue;
-    if (namesake) throw new TypeError(`${namesake.className} and ${className} are both ${name} in URLs`);
+    if (namesake)
+      throw new TypeError(
+        `${namesake.className} and ${className} have the same name in URLs (${name}): rename one of the classes`,
+      );
     const options = optionsOf(Class);
     checkOptions(className, options);
     hasFetchHook(Class.prototype as object);
@@ -60,7 +63,8 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
     if (entry.marketplace !== undefined) {
       if (provider)
         throw new TypeError(
-          `${provider.className} and ${className} both take the key's tasks: give one static options = { marketplace: false }`,
+          `${provider.className} and ${className} both handle tasks, but a host allows only one such class: set ` +
+            "static options = { marketplace: false } on one of them",
         );
       provider = entry;
     }
@@ -110,5 +114,5 @@ function checkOptions(className: string, options: AgentOptions): void {
       console.error(`muster-agents: ${className}.options.${name} is unknown and has no effect`);
   }
   if (![undefined, "anyone", "credential", "owner"].includes(options.access))
-    throw new TypeError(`${className}.options.access is "anyone", "credential" or "owner"`);
+    throw new TypeError(`${className}.options.access must be "anyone", "credential" or "owner"`);
 }

@@ -14,23 +14,23 @@ export const isCloseCode = (code: number) =>
   Number.isInteger(code) &&
   ((code >= 1000 && code <= 1003) || (code >= 1007 && code <= 1013) || (code >= 3000 && code <= 4999));
 
-/** How a client has connected. */
+/** Information about a new connection. */
 export interface ConnectionContext {
   /** The request with which the client connected. */
   request: Request;
-  /** Set in classes whose `access` is "owner" or "credential". */
+  /** The authenticated caller. This field is set only if the class's `access` option is "owner" or "credential". */
   caller?: Caller | undefined;
 }
 
-/** A client's socket. */
+/** The WebSocket connection of one client. */
 export class Connection<State = unknown> {
   readonly OPEN = 1;
   readonly CLOSED = 3;
-  /** Chosen by the client, so it proves nothing. */
+  /** The connection id. The client chooses this id, so do not use it for authentication. */
   readonly id: string;
   /** The URL that the client connected to. */
   readonly uri: string;
-  /** Set in classes whose `access` is "owner" or "credential". */
+  /** The authenticated caller. This field is set only if the class's `access` option is "owner" or "credential". */
   readonly caller: Caller | undefined;
   /** @internal */
   readonly number: number;
@@ -60,7 +60,7 @@ export class Connection<State = unknown> {
     this.#admitted = admitted;
   }
 
-  /** The id, then what `getConnectionTags` returned. */
+  /** The connection id, followed by the tags that `getConnectionTags` returned. */
   get tags(): readonly string[] {
     return this.#tags;
   }
@@ -70,12 +70,12 @@ export class Connection<State = unknown> {
     return this.#instance.name;
   }
 
-  /** Kept by Muster, as a structured clone, as long as the socket is open. */
+  /** The state of this connection. Muster stores a structured clone of the value while the connection is open. */
   get state(): State | null {
     return this.#state;
   }
 
-  /** Replaces the connection's own state, and returns the new one. */
+  /** Replaces the state of this connection, and returns the new state. */
   setState(next: State | null | ((previous: State | null) => State | null)): State | null {
     const state =
       (typeof next === "function" ? (next as (previous: State | null) => State | null)(this.#state) : next) ?? null;
@@ -90,10 +90,10 @@ export class Connection<State = unknown> {
     return this.#open ? this.OPEN : this.CLOSED;
   }
 
-  /** Does nothing: the socket is open already. */
+  /** Does nothing, because the connection is already open. */
   accept(): void {}
 
-  /** Sends a message. A message to a client that has gone is dropped. */
+  /** Sends a message to the client. The message is dropped if the client has disconnected. */
   send(message: WSMessage): void {
     if (this.#open)
       this.#instance.sendFields(
@@ -105,7 +105,10 @@ export class Connection<State = unknown> {
   /** Closes the socket. */
   close(code = 1000, reason = ""): void {
     if (!this.#open) return;
-    if (!isCloseCode(code)) throw new RangeError(`${code} is not a close code that may be sent`);
+    if (!isCloseCode(code))
+      throw new RangeError(
+        `${code} is not a close code that an application can send: use 1000, or a code from 3000 to 4999`,
+      );
     this.#instance.send("close", {
       c: this.number,
       code,
@@ -127,9 +130,10 @@ export class Connection<State = unknown> {
   /** @internal */
   setTags(given: string[]): void {
     const tags = [...new Set([this.id, ...given])];
-    if (tags.length > TAGS_MAX) throw new RangeError(`A connection has at most ${TAGS_MAX - 1} tags besides its id`);
+    if (tags.length > TAGS_MAX)
+      throw new RangeError(`A connection can have at most ${TAGS_MAX - 1} tags in addition to its id`);
     if (!tags.every((tag) => typeof tag === "string" && tag !== "" && tag.length <= TAG_LENGTH_MAX)) {
-      throw new RangeError(`A tag is a string of 1 to ${TAG_LENGTH_MAX} characters`);
+      throw new RangeError(`A tag must be a string of 1 to ${TAG_LENGTH_MAX} characters`);
     }
     this.#tags = tags;
   }

@@ -27,11 +27,11 @@ export interface CurrentAgent<T> {
   agent: T | undefined;
   connection: Connection | undefined;
   request: Request | undefined;
-  /** Set in classes whose `access` is "owner" or "credential". */
+  /** The authenticated caller. This field is set only if the class's `access` option is "owner" or "credential". */
   caller: Caller | undefined;
 }
 
-/** The agent whose code is running, and the connection or request it runs for. */
+/** Returns the agent whose code is running, together with the connection or request that is being handled. */
 export function getCurrentAgent<T extends Agent = Agent>(): CurrentAgent<T> {
   const { instance, connection, request, caller }: Partial<Scope> = scopes.getStore() ?? {};
   return { agent: instance?.agent as T | undefined, connection, request, caller: caller ?? connection?.caller };

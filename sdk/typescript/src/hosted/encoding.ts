@@ -3,7 +3,7 @@
 
 import type { Content } from "./frames.js";
 
-/** A text or binary message of a socket. */
+/** A text or binary WebSocket message. */
 export type WSMessage = string | ArrayBuffer | ArrayBufferView;
 
 const ERROR_LENGTH_MAX = 8_192;
@@ -26,7 +26,7 @@ export function stringify(what: string, value: unknown): string {
       if (typeof item !== "bigint") return item;
       const place = key === "" ? "is a BigInt" : `has a BigInt at "${key}"`;
       const advice = "convert it with String(value), or in SQL with CAST(column AS TEXT)";
-      throw new TypeError(`${what} ${place}, which JSON cannot carry: ${advice}`);
+      throw new TypeError(`${what} ${place}, which JSON cannot represent: ${advice}`);
     });
   }
 }

@@ -15,7 +15,8 @@ export function hasFetchHook(agent: object): boolean {
   const Class = agent.constructor;
   if (!reported.has(Class))
     console.error(
-      `muster-agents: ${Class.name}.fetch() is not run for requests. If it is meant to be, name its parameter "request" and do not make it callable.`,
+      `muster-agents: ${Class.name}.fetch() is not run for requests. To handle requests with this method, name its ` +
+        'parameter "request" and do not mark it as callable.',
     );
   reported.add(Class);
   return false;

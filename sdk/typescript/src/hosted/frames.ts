@@ -10,7 +10,7 @@ export interface Content {
   b64?: string;
 }
 
-/** Whose credential a client showed. */
+/** The identity of an authenticated client. */
 export interface Caller {
   agent_id: string | null;
   user_id: string | null;
@@ -43,7 +43,7 @@ export interface TimerEntry {
   queue?: boolean;
 }
 
-/** A task as the REST API shows it. */
+/** A task as returned by the REST API. */
 export interface TaskRecord<Input = unknown> {
   id: string;
   capability: string;
@@ -51,10 +51,12 @@ export interface TaskRecord<Input = unknown> {
   status: TaskStatus;
   client_agent_id: string;
   provider_agent_id: string;
-  /** Of a task from a work queue: counts its claims, from 1. */
+  /**
+   * The number of times that the task has been claimed, starting at 1. Only tasks from a work queue have this field.
+   */
   attempt?: number;
   audience?: string;
-  /** The task that this one continues. */
+  /** If this task is a retry, the id of the original task. */
   retry_of?: string | null;
   hiring_id?: string | null;
   price?: string | null;

@@ -19,8 +19,8 @@ export const { version } = createRequire(import.meta.url)("../../package.json") 
 const IDLE_CHECK_MS = 500;
 
 /**
- * Checks a request before an instance gets it. Returns a Response to refuse, a Request to go on with that one, or
- * nothing.
+ * Checks a request before it reaches an instance. Return a `Response` to reject the request, or a `Request` to replace
+ * it. Return nothing to allow the request unchanged.
  */
 export type Guard = (
   request: Request,
@@ -29,23 +29,29 @@ export type Guard = (
 
 /** The options of `host`. */
 export interface HostOptions {
-  /** Where Muster is. Default: `MUSTER_URL`. */
+  /** The URL of the Muster server. The default is `MUSTER_URL`. */
   url?: string;
-  /** The key of an agent, or a function that gives it for each connection. Default: `MUSTER_KEY`. */
+  /** An agent key, or a function that returns the key for each connection. The default is `MUSTER_KEY`. */
   key?: string | KeyFunction;
-  /** Instances that may be awake here at once. Default and maximum: 10,000. */
+  /**
+   * The maximum number of instances that this host keeps in memory. The default is 10,000, which is also the highest
+   * allowed value.
+   */
   slots?: number;
-  /** Added to `this.env` of every agent. */
+  /** Additional values for `this.env` in every agent. */
   env?: object;
-  /** What `onStart` gets, unless the caller that wakes the instance gives its own. */
+  /** The default argument for `onStart`. A caller that wakes the instance can pass different props. */
   props?: unknown;
-  /** Runs before a client is told anything. A 4xx response closes the socket with 4000 plus its status. */
+  /**
+   * Runs before any data is sent to a new client. If the guard returns a 4xx response, the close code is 4000 plus the
+   * HTTP status. For example, status 403 becomes close code 4403.
+   */
   onBeforeConnect?: Guard;
   /** Runs before `onRequest`, except for requests made through a stub. */
   onBeforeRequest?: Guard;
 }
 
-/** Agents' classes, by name. */
+/** Maps class names to agent classes. */
 type Classes = Record<string, AgentClass>;
 
 /** A class of any kind. */
@@ -55,9 +61,9 @@ export interface Declared {
   start: (services: Services, start: Frame<"start">) => Run;
 }
 
-/** A process's connection to Muster, over which it runs instances. `host` makes one. */
+/** Connects this process to Muster and runs agent instances. Call `host` to create a host. */
 export class Host<C extends Classes = Classes> {
-  /** What agents have as `this.env`: the process's environment, and a namespace for each class. */
+  /** The object that agents see as `this.env`. It contains the environment variables and a namespace for each class. */
   readonly env: { [Name in keyof C]: Namespace<InstanceType<C[Name]>> } & Record<string, unknown>;
   /** @internal */
   readonly tunnels: Tunnels;
@@ -111,22 +117,28 @@ export class Host<C extends Classes = Classes> {
     this.#run().catch((error: Error) => link.end(error));
   }
 
-  /** Resolves once Muster has accepted the host; rejects with `Refused` if it never will. */
+  /** Resolves when Muster accepts the host. Rejects with `Refused` if Muster rejects the host permanently. */
   get ready(): Promise<void> {
     return this.#services.link.ready;
   }
 
-  /** Resolves after `close()`; rejects with `Refused` when Muster turns the host away, as when its key is revoked. */
+  /**
+   * Resolves after `close()` finishes. Rejects with `Refused` if Muster rejects the host, for example because its key
+   * was revoked.
+   */
   get closed(): Promise<void> {
     return this.#services.link.closed;
   }
 
-  /** The classes' names as URLs have them. */
+  /** The class names as they appear in URLs. */
   get classes(): string[] {
     return [...this.#classes.keys()];
   }
 
-  /** Lets running handlers finish, and disconnects. Clients stay connected, and instances go on at other hosts. */
+  /**
+   * Waits for running handlers to finish, and then disconnects the host. Clients stay connected, and the instances move
+   * to other hosts.
+   */
   async close(): Promise<void> {
     this.#services.link.drain();
     // A task may come back while its instance is still busy here. It then runs until the instance is told to stop.
@@ -166,20 +178,23 @@ export class Host<C extends Classes = Classes> {
   }
 
   #lose(): void {
-    for (const instance of this.#instances.values()) instance.end("the link to Muster was lost");
-    this.#services.questions.abandon(undefined, "There is no link to Muster");
+    for (const instance of this.#instances.values()) instance.end("the connection to Muster was lost");
+    this.#services.questions.abandon(undefined, "The host is not connected to Muster");
     this.tunnels.closeAll();
   }
 }
 
 function linkUrl(address: string): string {
   if (!/^(http|ws)s?:\/\//i.test(address) || !URL.canParse(address))
-    throw new TypeError(`Muster's address is an http, https, ws or wss URL, not ${address}`);
+    throw new TypeError(`Muster's address must be an http, https, ws or wss URL, not ${address}`);
   const { protocol, host: authority, pathname } = new URL(address);
   return `${protocol.replace("http", "ws")}//${authority}${pathname.replace(/\/+$/, "")}/socket/host`;
 }
 
-/** Hosts these classes. Without any, it only connects, so that `getAgentByName` works. */
+/**
+ * Connects to Muster and hosts the given classes. If you only need `getAgentByName`, call this function without
+ * classes.
+ */
 export function host<C extends Classes>(classes: C = {} as C, options: HostOptions = {}): Host<C> {
   return new Host(classes, options);
 }

@@ -122,7 +122,7 @@ export class Instance extends Run {
       case "notice":
         return handleNotice(event, this);
       default:
-        throw new Error(`This host does not know the event ${event.t}`);
+        throw new Error(`This host does not support the event ${event.t}: upgrade muster-agents`);
     }
   }
 

@@ -14,7 +14,7 @@ export function keepShared(given: unknown, bytesMax: number): { text: string; va
   JSON.stringify(given, (key, item: unknown) => {
     if (item instanceof Set || item instanceof Map) {
       const what = `${item instanceof Set ? "Set" : "Map"}${key && ` at "${key}"`}`;
-      problem ||= `The state is JSON, in which the ${what} becomes {}: use an array or a plain object`;
+      problem ||= `The state is stored as JSON, so the ${what} would become {}: use an array or a plain object`;
     }
     return item;
   });

@@ -35,7 +35,7 @@ export interface LinkOptions {
   onLost: () => void;
 }
 
-/** Muster will not accept this host, however often it tries. */
+/** Muster rejected this host permanently, so reconnecting will not help. */
 export class Refused extends Error {
   override name = "Refused";
 }
@@ -151,7 +151,7 @@ export class Link {
       .current()
       .then(
         (key) => disconnects === this.#disconnects && this.#connectWith(key),
-        (error) => disconnects === this.#disconnects && this.#giveUp(`the key's function failed: ${String(error)}`),
+        (error) => disconnects === this.#disconnects && this.#giveUp(`the \`key\` function failed: ${String(error)}`),
       )
       .catch((error: Error) => this.end(error));
   }
@@ -210,7 +210,7 @@ export class Link {
   #welcome(welcome: Frame<"welcome">): void {
     const { session, resumed, got } = welcome;
     if (this.#options.needsTunnels && !welcome.tunnels)
-      return this.#refused("Durable Objects need all of its nodes to be upgraded");
+      return this.#refused("Durable Objects are unavailable until every node is upgraded");
     this.sizes = sizesOf(welcome);
     if (!resumed && this.#session !== undefined) this.#loseSession();
     if (this.#ended) return;
@@ -240,7 +240,7 @@ export class Link {
     this.#offlineMs = this.#session === undefined && !this.#outbox.isEmpty ? this.#offlineMs + ACK_EVERY.ms : 0;
     if (this.#offlineMs >= OFFLINE_MAX_MS) this.#loseSession();
     if (this.#socket && performance.now() - this.#heardAt > SILENCE_MAX_MS)
-      this.#giveUp("nothing was heard for too long");
+      this.#giveUp("the server stopped responding");
     else if (this.#welcomed) this.#socket?.send(this.#takeAck());
   }
 
@@ -259,12 +259,12 @@ export class Link {
   }
 
   #refused(why: string): void {
-    this.end(new Refused(`Muster refuses this host: ${why}`));
+    this.end(new Refused(`Muster rejected this host: ${why}`));
   }
 
   /** Also drops a connection that is being made: it may be asking to resume the session that ends here. */
   #giveUp(why: string): void {
-    this.#log(`no link to ${this.#options.url} (${why}); trying again`);
+    this.#log(`no connection to ${this.#options.url} (${why}); trying again`);
     this.#reconnect(this.#reconnectMs * (0.5 + Math.random() / 2));
     this.#reconnectMs = Math.min(this.#reconnectMs * 2, RECONNECT_MS.max);
     if (this.#session !== undefined) this.#loseSession();

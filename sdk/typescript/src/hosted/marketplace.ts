@@ -18,20 +18,20 @@ import type { Claim } from "../worker/transport.js";
 
 const CHUNK_BYTES_MAX = 64 * 1024;
 
-/** What a chunk of a task's stream has beside its text. */
+/** The optional fields of a chunk in a task's stream. */
 export interface ChunkOptions {
   kind?: "chat" | "artifact";
   metadata?: Record<string, unknown>;
 }
 
-/** What an `onTask` that is a generator yields. */
+/** A value that an `onTask` generator can yield. */
 export type TaskChunk = string | ({ content: string } & ChunkOptions);
 
-/** What `onTask` gets: a worker's task, with the fields of its record. */
+/** The argument of `onTask`. It combines the members of `WorkerTask` with the task's fields from the REST API. */
 export interface Task<Input = unknown> extends Omit<TaskRecord<Input>, "attempt" | "price">, WorkerTask<Input> {
-  /** A host was lost with this task. What that host sent is still in the stream. */
+  /** True if another host died while it was handling this task. The output from that host is still in the stream. */
   again: boolean;
-  /** Adds a chunk to the task's stream. Resolves when there is room for more. */
+  /** Appends a chunk to the task's stream. Resolves when the send buffer can accept more data. */
   send: {
     (content: string, options?: ChunkOptions): Promise<void>;
     /** With an agent and a type, it sends a message, as a worker's task does. */
@@ -40,7 +40,7 @@ export interface Task<Input = unknown> extends Omit<TaskRecord<Input>, "attempt"
 }
 
 function sendChunk(attempt: Attempt, content: string, { kind, metadata }: ChunkOptions = {}): Promise<void> {
-  if (typeof content !== "string") throw new TypeError("The content of a chunk is a string");
+  if (typeof content !== "string") throw new TypeError("The content of a chunk must be a string");
   // Copied, since it may be sent later.
   const chunk = JSON.parse(
     opaqueJson("The chunk", { content: checkSize("The chunk", content, CHUNK_BYTES_MAX), kind, metadata }, Infinity),
@@ -82,7 +82,7 @@ export async function handleTask(
   reply: Reply,
   instance: Instance,
 ): Promise<void> {
-  if (!instance.agent.onTask) throw new Error("This agent takes no tasks");
+  if (!instance.agent.onTask) throw new Error("This agent does not accept tasks, because it does not implement onTask");
   // A task that names its provider comes without a claim, so its `attempt` is that of an earlier run.
   const isNamed = record.audience === "provider";
   const saved = again || (isNamed && record.attempt) || record.retry_of ? await readSaved(instance, record.id) : {};
@@ -128,7 +128,8 @@ export async function handleTask(
 export async function handleNotice({ event, payload }: Frame<"notice">, instance: Instance): Promise<void> {
   for (const attempt of instance.attempts) attempt.onEvent(event, payload ?? {});
   // A message that no code has seen must not count as acknowledged.
-  if (!instance.agent.onNotice && event === "new_message") throw new Error("This agent takes no messages");
+  if (!instance.agent.onNotice && event === "new_message")
+    throw new Error("This agent does not accept messages, because it does not implement onNotice");
   try {
     await instance.agent.onNotice?.(event, payload);
   } catch (error) {

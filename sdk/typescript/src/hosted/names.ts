@@ -7,11 +7,11 @@ export function kebab(name: string): string {
   return dashed.replace(/^-/, "").replaceAll("_", "-").replace(/-$/, "");
 }
 
-/** Stands for a Durable Object's id. Here the name is all there is to it. */
+/** The equivalent of a Durable Object id. In Muster, the id contains only the instance name. */
 export class AgentId {
   constructor(readonly name: string) {}
 
-  /** The name. */
+  /** Returns the instance name. */
   toString(): string {
     return this.name;
   }

@@ -12,17 +12,20 @@ import { AgentId, kebab } from "./names.js";
 import { AskError, type Question, type Questions } from "./questions.js";
 import { retry, type RetryOptions } from "./retry.js";
 
-/** The methods of a class whose type is not given. */
+/** The default method types for a stub whose class type is unknown. */
 type Untyped = Record<string, (...args: unknown[]) => unknown>;
 
-/** A method as a stub has it. */
+/** The type of an agent method when it is called through a stub. */
 type Remote<Method> = Method extends (...args: infer Args) => infer Result
   ? Args extends [StreamingResponse, ...infer Rest]
     ? (...args: Rest) => Promise<unknown>
     : (...args: Args) => Promise<Awaited<Result>>
   : never;
 
-/** The methods of an agent, each asynchronous. Arguments and results are copied by structured clone. */
+/**
+ * A proxy for calling the methods of another agent instance. Every method returns a promise. Arguments and results are
+ * copied with the structured clone algorithm.
+ */
 export type Stub<T = Untyped> = {
   [Name in keyof T as T[Name] extends (...args: never[]) => unknown ? Name : never]: Remote<T[Name]>;
 } & {
@@ -33,16 +36,18 @@ export type Stub<T = Untyped> = {
 
 /** The options of `getAgentByName` and of a namespace's methods. */
 export interface StubOptions {
-  /** For `onStart`, whenever this stub wakes the instance. */
+  /** The argument that is passed to `onStart` whenever this stub wakes the instance. */
   props?: unknown;
-  /** Tries again when no host has started the instance within Muster's 25 s. Default: one attempt. */
+  /**
+   * The retry options that apply if no host starts the instance within 25 seconds. By default, the call is not retried.
+   */
   routingRetry?: RetryOptions | false;
-  /** Accepted and ignored: Muster places instances by load. */
+  /** Accepted for compatibility, but ignored. Muster assigns instances to hosts based on load. */
   jurisdiction?: string;
   locationHint?: string;
 }
 
-/** The instances of one class. */
+/** Provides access to the instances of one class. */
 export class Namespace<T = Untyped> {
   readonly #questions: Questions;
   readonly #class: string;
@@ -53,22 +58,25 @@ export class Namespace<T = Untyped> {
     this.#class = kebab(className);
   }
 
-  /** The id of the instance with this name. */
+  /** Returns the id of the instance with this name. */
   idFromName(name: string): AgentId {
     return new AgentId(name);
   }
 
-  /** The id of an instance with a new, random name. */
+  /** Returns an id for a new instance with a random name. */
   newUniqueId(): AgentId {
     return new AgentId(randomUUID());
   }
 
-  /** A stub for the instance with this id. */
+  /** Returns a stub for the instance with this id. */
   get(id: AgentId, options?: StubOptions): Stub<T> {
     return this.getByName(id.name, options);
   }
 
-  /** A stub for the instance with this name. Unlike `getAgentByName`, this wakes nothing until a method is called. */
+  /**
+   * Returns a stub for the instance with this name. Unlike `getAgentByName`, this method does not wake the instance
+   * until you call the stub.
+   */
   getByName(name: string, { props }: StubOptions = {}): Stub<T> {
     const ask = (question: Question) => this.ask({ name, props, ...question });
     const local = {
@@ -105,7 +113,7 @@ async function call(method: string, args: unknown[], ask: (question: Question) =
 
 async function forward(request: Request, ask: (question: Question) => Promise<unknown>): Promise<Response> {
   if (request.headers.has("upgrade"))
-    throw new TypeError("A stub cannot forward a WebSocket: clients connect to Muster");
+    throw new TypeError("A stub cannot forward a WebSocket: connect the client directly to Muster instead");
   const b64 = Buffer.from(await request.arrayBuffer()).toString("base64");
   const question = { what: "request", method: request.method, url: request.url, headers: [...request.headers], b64 };
   const answer = (await ask(question)) as { status: number; headers: HeaderList } & Content;
@@ -125,13 +133,19 @@ export function setDefaultQuestions(questions: Questions): void {
 function namespaceOf<T>(given: Namespace<T> | string): Namespace<T> {
   if (given instanceof Namespace) return given;
   if (typeof given !== "string")
-    throw new TypeError("env has only the classes of this host: name any other by a string");
+    throw new TypeError(
+      "The class is not in env, which contains only the classes of this host. For a class on another host, pass " +
+        "its name as a string",
+    );
   const questions = scopes.getStore()?.instance.services.questions ?? defaultQuestions;
-  if (!questions) throw new Error("Call host() first: it connects to Muster");
+  if (!questions) throw new Error("This process is not connected to Muster. Call host() first");
   return new Namespace(questions, given);
 }
 
-/** Resolves once the instance's `onStart` has run. Its class is a namespace of `env`, or the name of any class of the same owner. */
+/**
+ * Wakes an instance, and resolves to its stub after `onStart` has run. To specify the class, pass a namespace from
+ * `env` or the name of any class in your account.
+ */
 export async function getAgentByName<T = Untyped>(
   agent: Namespace<T> | string,
   name: string,
@@ -146,7 +160,10 @@ export async function getAgentByName<T = Untyped>(
   return namespace.getByName(name, options);
 }
 
-/** Always `null`: requests for agents go to Muster, so the rest of a `fetch` handler gets all that come here. */
+/**
+ * Exists for compatibility with Cloudflare's Agents SDK, and always resolves to `null`. Clients send agent requests
+ * directly to Muster, so your `fetch` handler does not need to route them.
+ */
 export function routeAgentRequest(_request: Request, _env?: unknown, _options?: unknown): Promise<Response | null> {
   return Promise.resolve(null);
 }

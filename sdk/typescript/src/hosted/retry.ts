@@ -2,13 +2,13 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 
-/** How often something is tried, and the pauses between the tries. */
+/** The number of attempts and the delays between them. */
 export interface RetryOptions {
-  /** Default 3. */
+  /** The maximum number of attempts. The default is 3. */
   maxAttempts?: number;
-  /** Default 100. */
+  /** The initial delay between attempts, in milliseconds. The default is 100. */
   baseDelayMs?: number;
-  /** Default 3,000. */
+  /** The maximum delay between attempts, in milliseconds. The default is 3,000. */
   maxDelayMs?: number;
 }
 

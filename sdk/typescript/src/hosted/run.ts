@@ -129,7 +129,7 @@ export abstract class Run {
     } catch (error) {
       this.send("done", { n: 0, error: errorText(error) });
       this.#flush();
-      this.end("its start failed");
+      this.end("it failed to start");
     }
   }
 
@@ -163,7 +163,8 @@ export abstract class Run {
     this.#hasLoggedLoss = true;
     this.log(
       new Error(
-        "A message or state was dropped, since the agent had stopped. Pass work that nobody awaits to this.ctx.waitUntil().",
+        "A message or state was dropped, because the agent had already stopped. Pass background promises to " +
+          "this.ctx.waitUntil() to keep the agent running.",
       ),
     );
   }
@@ -277,7 +278,7 @@ export abstract class Run {
   /** Output may depend on them, so if there is any, the run fails. The database must be closed. */
   protected discardUnsentChanges(): void {
     if (this.#database?.file.discardChanges() && this.#held.length > 0)
-      this.fail("It was reset between a write and its commit.");
+      this.fail("The instance was reset before a write was committed.");
   }
 
   /** Stops at once, without the changes and the output that have not been sent. */

@@ -3,7 +3,7 @@
 import type { TimerEntry } from "./frames.js";
 import type { RetryOptions } from "./retry.js";
 
-/** A call of a method that is stored for later. */
+/** A stored method call that will run later. */
 interface Item<T> {
   id: string;
   /** The method's name. */
@@ -12,7 +12,7 @@ interface Item<T> {
   retry: RetryOptions;
 }
 
-/** A method that is due at a time. `time` is the next run, in seconds since 1970. */
+/** A scheduled method call. `time` is the Unix time of the next run, in seconds. */
 export type Schedule<T = unknown> = Item<T> & { time: number } & (
     | { type: "scheduled" }
     | { type: "delayed"; delayInSeconds: number }
@@ -20,19 +20,22 @@ export type Schedule<T = unknown> = Item<T> & { time: number } & (
     | { type: "interval"; intervalSeconds: number }
   );
 
-/** A method that waits in the queue. `createdAt` is in seconds since 1970. */
+/** A queued method call. `createdAt` is a Unix time in seconds. */
 export type QueueItem<T = unknown> = Item<T> & { createdAt: number };
 
 /** The options of `Agent.schedule` and `Agent.scheduleEvery`. */
 export interface ScheduleOptions {
-  /** Replaces the timer that has this id. */
+  /** The id of the schedule. An existing schedule with the same id is replaced. */
   id?: string;
-  /** Reuses a timer with the same method, payload and timing. The default for cron expressions and intervals. */
+  /**
+   * If true, an existing schedule with the same method, payload and timing is reused. The default is true for cron
+   * expressions and intervals.
+   */
   idempotent?: boolean;
   retry?: RetryOptions;
 }
 
-/** Selects schedules. */
+/** The filters of `Agent.getSchedules`. */
 export interface ScheduleCriteria {
   id?: string;
   type?: Schedule["type"];

@@ -7,16 +7,18 @@ import { KeyValues, type ListOptions } from "./sql/key-values.js";
 
 /** The instance's SQLite database. */
 interface Sql {
-  /** Runs a query. Of several statements, the last gets the bindings and gives the rows. */
+  /**
+   * Runs a query. If the query has several statements, the bindings and the returned rows belong to the last statement.
+   */
   exec<Row = SqlRow>(query: string, ...bindings: SqlBinding[]): SqlCursor<Row>;
-  /** In bytes. */
+  /** The size of the database in bytes. */
   readonly databaseSize: number;
 }
 
 /** `Promise.try`, which Node 20 lacks. */
 export const promised = <T>(work: () => T | PromiseLike<T>): Promise<T> => new Promise((resolve) => resolve(work()));
 
-/** An agent's `this.ctx.storage`: its database, and keys with values. */
+/** The type of `this.ctx.storage`. It provides the SQL database and the key-value store of an instance. */
 export class Storage {
   readonly sql: Sql;
   readonly kv: KeyValues;
@@ -34,10 +36,10 @@ export class Storage {
     };
   }
 
-  /** Commits all queries of `work`, or none if it throws. */
+  /** Runs `work` in a transaction. The transaction is rolled back if `work` throws an error. */
   transactionSync = <T>(work: () => T): T => this.#database().transaction(work);
 
-  /** The value of a key, or those of several. */
+  /** Returns the value of one key, or a map of values for an array of keys. */
   get<T = unknown>(key: string): Promise<T | undefined>;
   get<T = unknown>(keys: string[]): Promise<Map<string, T>>;
   get(keys: string | string[]): Promise<unknown> {
@@ -48,7 +50,7 @@ export class Storage {
     });
   }
 
-  /** Stores one value, or several. */
+  /** Stores one key-value pair, or all entries of an object. */
   put(key: string, value: unknown): Promise<void>;
   put(entries: Record<string, unknown>): Promise<void>;
   put(key: string | Record<string, unknown>, value?: unknown): Promise<void> {
@@ -64,7 +66,9 @@ export class Storage {
     });
   }
 
-  /** Deletes one key or several, and says whether or how many there were. */
+  /**
+   * Deletes a key, and returns whether it existed. If you pass an array of keys, returns the number of keys deleted.
+   */
   delete(key: string): Promise<boolean>;
   delete(keys: string[]): Promise<number>;
   delete(keys: string | string[]): Promise<boolean | number> {
@@ -73,7 +77,7 @@ export class Storage {
     );
   }
 
-  /** The keys and their values, in the order of the keys' UTF-8. */
+  /** Returns the keys and their values, sorted by the UTF-8 bytes of the keys. */
   list<T = unknown>(options?: ListOptions): Promise<Map<string, T>> {
     return promised(() => new Map(this.kv.list<T>(options)));
   }

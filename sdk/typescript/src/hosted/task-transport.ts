@@ -26,7 +26,11 @@ const upgraded = new WeakSet<Api>();
 /** An older node would drop the records without a word, so the host asks first. */
 export async function awaitRecords(api: Api, task: string): Promise<void> {
   for (let asked = 0; !upgraded.has(api); asked += 1) {
-    if (asked === 1) warn("Waiting until all nodes of Muster are upgraded: this library needs step records.");
+    if (asked === 1)
+      warn(
+        "Waiting until all nodes of Muster are upgraded. This library needs step records, which older nodes do not " +
+          "support.",
+      );
     if (asked > 0) await sleep(UPGRADE_POLL_MS);
     try {
       await api.request("GET", `${pathOf("tasks", task)}/records?waiting=true`);

@@ -116,6 +116,6 @@ export class Tunnels {
   }
 
   closeAll(): void {
-    for (const tunnel of [...this.#open.values()]) tunnel.closeNow(RESTART, "the link to Muster was lost");
+    for (const tunnel of [...this.#open.values()]) tunnel.closeNow(RESTART, "the connection to Muster was lost");
   }
 }

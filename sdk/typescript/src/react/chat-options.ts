@@ -6,9 +6,9 @@ import { type Exchange, interrupted } from "./responses.js";
 import { hasAnswers } from "./tool-calls.js";
 import { patiently, type UserClient } from "./user-client.js";
 
-/** Which conversation a chat shows, and who answers in it. */
+/** Identifies the conversation to show and the target that answers its messages. */
 export interface ChatAddress {
-  /** A capability, or an agent's id. */
+  /** The capability name or agent id that answers the messages. */
   target: string;
   /** The conversation's name. */
   id: string;
@@ -32,7 +32,10 @@ export const sendErrors = new WeakSet<Error>();
 export function addressOf(client: UserClient, chatId: string): ChatAddress & { door: string; path: string } {
   const [number, target, id] = chatId.split("/");
   if (number !== String(client.number) || !target || !id) {
-    throw new InvalidRequest("The chat needs the `id` that chatOptions() gives for this client.", "invalid_payload");
+    throw new InvalidRequest(
+      "The chat has an unexpected `id`. Pass useChat the `id` that chatOptions() returns for this client.",
+      "invalid_payload",
+    );
   }
   const door = `/ai-sdk/${target}`;
   return { target: decodeURIComponent(target), id: decodeURIComponent(id), door, path: `${door}/${id}` };
@@ -110,8 +113,8 @@ function transportOf<Message extends UIMessage>(client: UserClient): ChatTranspo
 }
 
 /**
- * Gives the options for `useChat`, to which you may add your own. Call it in each render, and give the result of
- * `useChat` to `useLiveChat`.
+ * Returns the options that connect `useChat` to Muster. You can add your own options to the result. Call this function
+ * on every render, and pass the result of `useChat` to `useLiveChat`.
  */
 export function chatOptions<Message extends UIMessage = UIMessage>(
   client: UserClient,

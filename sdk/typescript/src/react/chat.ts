@@ -9,31 +9,38 @@ import { asError, type LiveStatus, LOADING, type Update, useLive } from "./live.
 import { steerRunningTurn } from "./steering.js";
 import { patiently, type UserClient } from "./user-client.js";
 
-/** What is used of the result of `useChat`. */
+/** The members of the `useChat` result that `useLiveChat` requires. */
 export interface ChatHelpers<Message extends UIMessage>
   extends Chat<Message>,
     Pick<AbstractChat<Message>, "id" | "sendMessage" | "regenerate" | "stop"> {}
 
-/** A message to send. It is as for `useChat`, but `files` may also be an array with `File`s. */
+/**
+ * A message to send. The format is the same as in `useChat`, except that `files` can also be an array that contains
+ * `File` objects.
+ */
 export type NewMessage<Message extends UIMessage> =
   | Parameters<AbstractChat<Message>["sendMessage"]>[0]
   | { text?: string; files: ArrayLike<Blob | FileUIPart>; metadata?: Message["metadata"]; messageId?: string };
 
-/** What `useLiveChat` adds to the result of `useChat`, or replaces in it. */
+/** The members that `useLiveChat` adds or overrides in the result of `useChat`. */
 export interface LiveChat<Message extends UIMessage> extends LiveStatus {
   /** The conversation's name. */
   id: string;
   isUploading: boolean;
-  /** Uploads the message's files, and sends it with their references. It may be called during an answer. */
+  /**
+   * Uploads any attached files, and then sends the message with references to those files. You can call this function
+   * while an answer is streaming.
+   */
   sendMessage: (message?: NewMessage<Message>, options?: ChatRequestOptions) => Promise<void>;
   /**
-   * Sends a steering message to the running answer without stopping it, and returns the message's id. If no answer is
-   * running, it calls `sendMessage` instead and returns `undefined`. It rejects if the steering message cannot be sent.
+   * Sends a steering message to the running turn without stopping it, and returns the message id. If no turn is
+   * running, this function calls `sendMessage` instead and returns `undefined`. The promise rejects if the steering
+   * message cannot be sent.
    */
   steer: (text: string) => Promise<string | undefined>;
-  /** Asks for another answer, as in `useChat`. */
+  /** Regenerates an answer, in the same way as in `useChat`. */
   regenerate: AbstractChat<Message>["regenerate"];
-  /** Cancels the answer at its worker, for all devices. */
+  /** Cancels the running turn on the worker, so the answer stops on all devices. */
   stop: () => Promise<void>;
   /** Clears `error`. */
   clearError: () => void;
@@ -129,7 +136,10 @@ function withSteer<Message extends UIMessage>(
   };
 }
 
-/** Takes the result of `useChat(chatOptions(client, …))`, and gives it back with the members of `LiveChat`. */
+/**
+ * Keeps a chat in sync with Muster. Pass the result of `useChat(chatOptions(client, …))`. The hook returns that result,
+ * extended with the members of `LiveChat`.
+ */
 export function useLiveChat<Message extends UIMessage, Helpers>(
   client: UserClient,
   chat: Helpers & ChatHelpers<Message>,

@@ -17,14 +17,17 @@ const GAP_MS = 200;
 
 /** The result of `useConversations`. */
 export interface Conversations extends LiveStatus {
-  /** The most recently used first. While another search is loading, those of the last search. */
+  /**
+   * The conversations, most recently used first. While a new search is loading, the list still contains the previous
+   * results.
+   */
   conversations: ConversationView[];
   hasMore: boolean;
-  /** Adds a page of older ones. */
+  /** Loads the next page of older conversations. */
   loadMore: () => void;
-  /** Sets a conversation's title. Rejects if Muster refuses. */
+  /** Sets the title of a conversation. The promise rejects if the request fails. */
   rename: (name: string, title: string) => Promise<void>;
-  /** Stops the conversation and erases its content. Rejects if Muster refuses. */
+  /** Stops a conversation and erases its content. The promise rejects if the request fails. */
   remove: (name: string) => Promise<void>;
 }
 
@@ -110,7 +113,10 @@ async function follow(client: UserClient, query: Query, signal: AbortSignal, upd
   });
 }
 
-/** The user's conversations, kept up to date. With `search`, only those whose title has all its words, in any case. */
+/**
+ * Returns a live list of the user's conversations. Pass `search` to list only conversations whose title contains every
+ * search word. The search is case-insensitive.
+ */
 export function useConversations(client: UserClient, options: { search?: string | undefined } = {}): Conversations {
   const search = options.search?.trim() ?? "";
   const [wanted, setWanted] = useState<Query>({ search, count: PAGE_ITEMS });

@@ -11,11 +11,14 @@ const RENEWAL_MS = 3_000_000;
 
 /** The result of `useFileUrl`. */
 export interface FileUrl extends LiveStatus {
-  /** Undefined until it is loaded. */
+  /** The URL to use, or `undefined` while it is loading. */
   url: string | undefined;
 }
 
-/** Turns the `url` of a file part into one for `src` or `href`. Only a reference changes, into a signed address. */
+/**
+ * Converts the `url` of a file part into a URL that you can use in `src` or `href`. A reference to a stored file
+ * becomes a signed URL. Other URLs are returned unchanged.
+ */
 export function useFileUrl(client: UserClient, url: string): FileUrl {
   const id = url.startsWith(REFERENCE) ? url.slice(REFERENCE.length) : undefined;
   const follow = useCallback(

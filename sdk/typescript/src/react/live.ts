@@ -7,13 +7,16 @@ import { Unavailable } from "../client/errors.js";
 /** A refusal may end too, as when the user signs in again. */
 const AFTER_REFUSAL_MS = 60_000;
 
-/** What every hook says about its connection to Muster. */
+/** The connection status that every hook returns. */
 export interface LiveStatus {
-  /** True until the first answer or error. */
+  /** True until the first response or error arrives. */
   isLoading: boolean;
-  /** Why what is shown may be out of date. It goes away with the next success. */
+  /**
+   * The most recent error. While this field is set, the data may be out of date. The next successful request clears the
+   * error.
+   */
   error: Error | undefined;
-  /** Whether `error` is one that passes, such as a lost connection. */
+  /** True if `error` is temporary, such as a lost connection. */
   isReconnecting: boolean;
 }
 

@@ -4,29 +4,32 @@ import { TaskFailed } from "../client/errors.js";
 import { type Json, type Part, type Question, type TaskStatus, textOf } from "../client/values.js";
 import { type Chunk, Fold } from "./fold.js";
 
-/** A task's output so far, with that of its children. */
+/** The output that a task and its child tasks have produced so far. */
 export interface TaskProgress {
   id: string;
-  /** `in_progress` from its first output at the latest, and also while it waits. */
+  /**
+   * The status of the task. It changes to `in_progress` no later than the first output, and stays `in_progress` while
+   * the task waits.
+   */
   status: TaskStatus;
   /** The answer's text so far. */
   text: string;
-  /** The output so far, in whole parts. */
+  /** The output so far. Streamed fragments are merged into whole parts. */
   parts: Part[];
-  /** The open questions. The task at the top has those of its descendants too. */
+  /** The unanswered questions. For the top-level task, the list also includes the questions of its descendants. */
   questions: Question[];
-  /** What the handler has returned. */
+  /** The value that the handler returned. */
   result: Json;
-  /** Why it has failed or was cancelled. */
+  /** The error, if the task failed or was cancelled. */
   failure: TaskFailed | undefined;
-  /** Whether its stream has expired, so that `parts` and `children` lack some or all. */
+  /** True if the task's stream has expired. In that case, `parts` and `children` may be incomplete or empty. */
   isTruncated: boolean;
   children: ChildProgress[];
 }
 
 /** The progress of a child task. */
 export interface ChildProgress extends TaskProgress {
-  /** Its capability. */
+  /** The capability name of the child task. */
   name: string;
 }
 

@@ -81,7 +81,8 @@ export class Exchange {
       this.close();
       this.#signal?.throwIfAborted();
       throw new Unavailable(
-        `Muster does not answer at ${new URL(this.#url).origin} (${String(error)}).`,
+        `Cannot reach Muster at ${new URL(this.#url).origin} (${String(error)}). Check the URL and the network ` +
+          "connection.",
         "unreachable",
       );
     } finally {
@@ -99,7 +100,7 @@ function eventOf(block: string): ServerEvent {
 
 function refusal(status: number, body: unknown): MusterError {
   const { errors } = { ...(body as { errors?: { message: string; details?: Fields }[] }) };
-  const { message = `Muster's address has answered with HTTP ${status}.`, details = {} } = errors?.[0] ?? {};
+  const { message = `The request to Muster failed with HTTP ${status}.`, details = {} } = errors?.[0] ?? {};
   const code = typeof details.reason === "string" ? details.reason : "unreachable";
   const mayPass = status === 408 || status === 429 || status >= 500;
   return new (mayPass ? Unavailable : (ERROR_CLASSES[status] ?? InvalidRequest))(message, code, details);

@@ -23,11 +23,11 @@ let streams = 0;
 
 /** The result of `useTask`. */
 export interface LiveTask extends LiveStatus {
-  /** Undefined until it is loaded. */
+  /** The progress of the task, or `undefined` while it is loading. */
   task: TaskProgress | undefined;
-  /** Answers one of `task.questions`. Rejects if Muster refuses. */
+  /** Answers one of `task.questions`. The promise rejects if the request fails. */
   answer: (question: string, value: unknown) => Promise<void>;
-  /** Cancels the task and its open children. Rejects if Muster refuses. */
+  /** Cancels the task and its unfinished child tasks. The promise rejects if the request fails. */
   cancel: () => Promise<void>;
 }
 
@@ -153,7 +153,10 @@ export class Follower {
   }
 }
 
-/** Follows a task of the user, or a descendant of one. An answer's id in `useChat` is that of its task. */
+/**
+ * Returns the live progress of a task. The task must belong to the user, or be a descendant of such a task. In
+ * `useChat`, the id of an assistant message is also its task id.
+ */
 export function useTask(client: UserClient, id: string | null | undefined): LiveTask {
   const follow = useCallback(
     (signal: AbortSignal, update: Update<State>) => id && new Follower(client, id, signal, update).run(),
@@ -162,7 +165,11 @@ export function useTask(client: UserClient, id: string | null | undefined): Live
   const state = useLive<State>(follow, { ...(id ? LOADING : LOADED), task: undefined }, follow);
   const actions = useMemo(() => {
     const post = async (action: string, body: object): Promise<void> => {
-      if (!id) throw new InvalidRequest("useTask has no task's id.", "invalid_payload");
+      if (!id)
+        throw new InvalidRequest(
+          "This action needs a task, but useTask() was called without a task id.",
+          "invalid_payload",
+        );
       await patiently(() => client.json(`${pathOf("tasks", id)}/${action}`, { method: "POST", body }));
     };
     return {

@@ -19,15 +19,18 @@ const POLL_MS = 3_000;
 
 /** The result of `useTasks`. */
 export interface LiveTasks<Task> extends LiveStatus {
-  /** What `list` has given last. */
+  /** The most recent result of the `list` function. */
   tasks: Task[];
-  /** Asks at once, as after the user has started a task. */
+  /** Reloads the list immediately, for example after the user starts a task. */
   refresh: () => void;
 }
 
 /** The options of `useTasks`. */
 export interface TasksOptions<Task> {
-  /** Asks your backend for the user's tasks. If it throws, it is called again within seconds. */
+  /**
+   * Fetches the user's tasks from your backend. If this function throws an error, the hook calls it again within a few
+   * seconds.
+   */
   list: (signal: AbortSignal) => Promise<Task[]>;
 }
 
@@ -41,7 +44,7 @@ async function read<Task>(list: TasksOptions<Task>["list"], signal: AbortSignal)
     throw new Unavailable(`The list of tasks could not be read: ${asError(error).message}`, "list_unavailable");
   }
   // Such as the body of the backend's refusal.
-  if (!Array.isArray(tasks)) throw new InvalidRequest("The function `list` has given no array.", "invalid_payload");
+  if (!Array.isArray(tasks)) throw new InvalidRequest("The `list` function must return an array.", "invalid_payload");
   return tasks as Task[];
 }
 
@@ -59,7 +62,7 @@ export function followTasks<Task>(
   });
 }
 
-/** The user's tasks as your backend lists them, read every three seconds while the page is visible. */
+/** Returns the user's tasks from your backend. The hook polls every three seconds while the page is visible. */
 export function useTasks<Task extends { id: string }>(
   client: UserClient,
   { list }: TasksOptions<Task>,

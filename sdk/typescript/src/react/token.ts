@@ -44,7 +44,7 @@ export class Token {
       this.#kept = await this.#key.current();
     } catch (error) {
       if (error instanceof MusterError) throw error;
-      throw new Unavailable(`The token's function has failed: ${String(error)}`, "token_unavailable");
+      throw new Unavailable(`The \`token\` function failed: ${String(error)}`, "token_unavailable");
     }
     this.#renewalTime = renewalTime(this.#kept);
     return this.#kept;

@@ -10,11 +10,14 @@ import { Token } from "./token.js";
 /** How long a person's action is repeated while Muster is away. It covers a node's restart. */
 const PATIENCE_MS = 20_000;
 
-/** Where Muster is, and who the user is. */
+/** The server URL and the token for an end user. */
 export interface UserClientOptions {
-  /** Muster's address. */
+  /** The URL of the Muster server. */
   url: string;
-  /** An end user's token, or a function that gives one. That is called again when the token expires or is refused. */
+  /**
+   * An end-user token, or a function that returns a token. The function is called again when the token expires or is
+   * rejected.
+   */
   token: string | KeyFunction;
 }
 
@@ -29,8 +32,10 @@ export interface Sending {
 let clients = 0;
 
 /**
- * An end user's connection to Muster, which all hooks take. Make one for each user who signs in, outside of rendering
- * or in `useMemo`. With another one, hooks start over.
+ * The connection to Muster for one end user. Pass this client to every hook.
+ *
+ * Create one client for each signed-in user, either outside your components or in `useMemo`. A hook resets its state
+ * when it receives a different client.
  */
 export class UserClient {
   readonly url: string;
@@ -43,7 +48,7 @@ export class UserClient {
     this.#token = new Token(token);
   }
 
-  /** Stores a file, and gives the part that attaches it to a message of `useChat`. */
+  /** Uploads a file, and returns a file part that you can attach to a `useChat` message. */
   async upload(file: Blob): Promise<{ type: "file"; url: string; mediaType: string; filename: string }> {
     const stored = await this.#withToken((key) => new Client({ url: this.url, key }).upload(file));
     return { type: "file", url: stored.url, mediaType: stored.media_type, filename: stored.name };

@@ -4,13 +4,15 @@ import { randomBytes } from "node:crypto";
 import { Api } from "../client/api.js";
 import { Client } from "../client/index.js";
 
-/** An agent of another owner. It can be the target of a task, a message or a negotiation. */
+/** An agent in a separate account. You can pass it as the target of a task, a message or a negotiation. */
 export interface TestAgent {
   id: string;
   did: string;
   /** A client that acts as this agent. */
   client: Client;
-  /** The node's address and this agent's keys, as variables for a program that the test starts. */
+  /**
+   * Environment variables with the node's URL and this agent's keys. Pass them to any subprocess that your test starts.
+   */
   env: Record<string, string>;
 }
 

@@ -37,34 +37,37 @@ const SERVERS_PARTS = ["step", "wait", "answer", "task"];
 
 /** The options of `TestServer.start`. */
 export interface TestServerOptions {
-  /** The node's settings, as in "queue.grace_ms=200". */
+  /** Server settings, such as "queue.grace_ms=200". */
   settings?: string[];
-  /** How long a method waits before it fails. Default: 30 s. */
+  /** How long each method waits before it fails, in milliseconds. The default is 30 seconds. */
   timeoutMs?: number;
 }
 
-/** What a test replaces in a worker. */
+/** The options of `TestServer.serve`. */
 export interface ServeOptions {
-  /** Serves as this agent of another owner. */
+  /** Runs the worker as this agent instead of the default test agent. */
   agent?: TestAgent;
-  /** Handlers that stand in for capabilities. */
+  /** Maps capability names to mock handlers. */
   children?: Record<string, Handler>;
-  /** What runs in place of the functions of steps, by their names. */
+  /** Maps step names to mock functions, which run instead of the real step functions. */
   steps?: Record<string, (...args: never[]) => unknown>;
 }
 
 /** The options of `TestServer.run`. */
 export interface RunOptions extends SubmitOptions {
-  /** The answers to the task's questions in their order, or a function of the question. */
+  /**
+   * The answers to the task's questions. Pass a list of answers in order, or a function that receives a question and
+   * returns its answer.
+   */
   answers?: unknown[] | ((question: Question) => unknown);
   /**
-   * For each name, the bodies of its events. The next is sent when the task or a child waits for that name; if none is
-   * left, the wait times out.
+   * Maps each event name to a list of event bodies. Whenever the task or a child task waits for an event, the test
+   * server sends the next body from the list. If no body is left, the wait times out.
    */
   events?: Record<string, unknown[]>;
 }
 
-/** A completed task: what its handler has returned, and written. */
+/** The result and the streamed output of a completed task. */
 export interface Outcome<Output = Json> {
   result: Output;
   text: string;
@@ -76,14 +79,14 @@ const unsentOf = (events: Record<string, unknown[]>): Map<string, unknown[]> =>
   new Map(Object.entries(events).map(([name, bodies]) => [name, bodiesOf(name, bodies)]));
 
 function bodiesOf(name: string, bodies: unknown[]): unknown[] {
-  if (!Array.isArray(bodies)) throw new TypeError(`events['${name}'] must be a list of bodies`);
+  if (!Array.isArray(bodies)) throw new TypeError(`events['${name}'] must be a list of event bodies`);
   return [...bodies];
 }
 
 function inOrder(answers: unknown[]): (question: Question) => unknown {
   const left = [...answers];
   return ({ prompt }) => {
-    if (left.length === 0) throw new Error(`no answer is left for the question '${prompt}'`);
+    if (left.length === 0) throw new Error(`no answer is left for the question '${prompt}': add one to \`answers\``);
     return left.shift();
   };
 }
@@ -113,18 +116,18 @@ async function until(node: TemporaryNode, ms: number, condition: () => unknown, 
   const end = performance.now() + ms;
   while (!(await condition())) {
     if (node.failure) throw node.failure;
-    if (performance.now() > end) throw new Error(`waited in vain for ${what()}`);
+    if (performance.now() > end) throw new Error(`timed out while waiting for ${what()}`);
     await sleep(POLL_MS);
   }
 }
 
-/** A temporary Muster node, on which a test runs a worker's handlers. */
+/** A temporary Muster node for testing a worker's handlers. */
 export class TestServer {
   readonly url: string;
-  /** The node's address and keys, as variables for a program that the test starts. */
+  /** Environment variables with the node's URL and keys. Pass them to any subprocess that your test starts. */
   readonly env: Record<string, string>;
   readonly client: Client;
-  /** The id of the agent as which `serve` runs a worker by default. */
+  /** The id of the default test agent. `serve` runs workers as this agent unless you pass a different agent. */
   readonly workerId: string;
   readonly #node: TemporaryNode;
   readonly #timeoutMs: number;
@@ -178,7 +181,10 @@ export class TestServer {
     return { controls: this.#controls, folder: this.#node.folder };
   }
 
-  /** Creates an agent of a new owner, with a signing key and a balance. Its default DID is `did:test:<name>`. */
+  /**
+   * Creates an agent in a separate account, with the given balance and a signing key. The default DID is
+   * `did:test:<name>`.
+   */
   async agent(name: string, { balance = 0, did }: { balance?: Amount; did?: string } = {}): Promise<TestAgent> {
     const micros = toMicros(balance, "`balance`");
     const agent = await createAgent(this.#operator, name, did ?? `did:test:${encodeURIComponent(name)}`);
@@ -187,22 +193,31 @@ export class TestServer {
     return agent;
   }
 
-  /** Credits this amount to the test's own worker, and the same to its `client`. */
+  /**
+   * Credits the amount to the default test agent, which pays for the child tasks of your handlers. Also credits the
+   * same amount to `client`.
+   */
   async fund(amount: Amount): Promise<void> {
     for (const id of [this.workerId, await ownId(this.#api)]) await this.#ledger.adjust(id, toMicros(amount));
   }
 
-  /** The available money of an agent, or else of the test's own worker, as a decimal string. */
+  /**
+   * Returns the available balance of an agent as a decimal string. Omit `agent` to get the balance of the default test
+   * agent.
+   */
   async balance(agent?: TestAgent): Promise<string> {
     return toDecimal((await this.#ledger.read()).get(agent?.id ?? this.workerId)?.available ?? 0n);
   }
 
-  /** Creates a team of the test's own worker and these agents. */
+  /** Creates a team that consists of the default test agent and the given agents. */
   team(name: string, ...agents: TestAgent[]): Promise<Team> {
     return new Client({ url: this.url, key: this.#workerKey }).createTeam(name, agents);
   }
 
-  /** Runs a worker's handlers. It resolves once they are declared and online, which `run` also waits for. */
+  /**
+   * Starts a worker's handlers, and resolves when they are online. `run` also waits for the handlers, so awaiting this
+   * call is optional.
+   */
   serve(worker: Worker, { agent, children = {}, steps = {} }: ServeOptions = {}): Promise<void> {
     const { MUSTER_KEY: key, MUSTER_SIGNING_KEY: signingKey } = (agent ?? this).env;
     const standIns = new Map<string, unknown>(Object.entries(steps)) as StandIns;
@@ -227,7 +242,7 @@ export class TestServer {
     return started;
   }
 
-  /** Runs a task and its cleanups to their end, and skips their sleeps. Throws `TaskFailed`. */
+  /** Runs a task and its cleanup tasks until they end, skipping their sleeps. Throws `TaskFailed` if the task fails. */
   run<In extends Schema, Out extends Schema>(
     target: TaskType<In, Out>,
     input: Accepted<In>,
@@ -261,15 +276,22 @@ export class TestServer {
       if (question) await task.answer(question.id, await answerTo(question));
       else if (await this.#sendEvent(task, tasks, unsent)) continue;
       else if (firstWakeMs < Infinity) await this.#advanceTo(firstWakeMs);
-      else throw new Error(`the task waits for ${own.waiting_for.join(" and ")}, which will not come`);
+      else
+        throw new Error(
+          `the task waits for ${own.waiting_for.join(" and ")}, but nothing in this test can end that wait`,
+        );
     }
   }
 
   /**
-   * Like `run`, and then again with a crash at each operation in turn. Throws if any outcome differs. With a
-   * `conversation`, each further run has one of its own, named `<conversation>-crash-<number>`.
-   * Each run must also change the balances as the first did, and leave nothing in escrow. Balances are put back
-   * between runs, so they end as after one.
+   * Tests that a handler produces the same outcome after a crash.
+   *
+   * This method first runs the task normally. It then runs the task once more for each operation, and simulates a crash
+   * at that operation. The test fails if a run has a different outcome, changes the balances differently, or leaves
+   * money in escrow.
+   *
+   * Balances are reset between runs, so the final balances reflect a single run. If you pass `conversation`, each
+   * additional run uses a separate conversation named `<conversation>-crash-<number>`.
    */
   runWithCrashes<In extends Schema, Out extends Schema>(
     target: TaskType<In, Out>,
@@ -283,7 +305,7 @@ export class TestServer {
     const expected = await this.run(target as TaskType, input, options);
     const expectedChanges = await this.#ledger.changesSince(initial);
     if ([...expectedChanges.values()].some(({ held }) => held > 0n))
-      throw new Error(`without a crash, money stayed in escrow: ${describeChanges(expectedChanges)}`);
+      throw new Error(`the run without a crash left money in escrow: ${describeChanges(expectedChanges)}`);
     for (let number = 1; ; number += 1) {
       await this.#ledger.undo(expectedChanges);
       const before = await this.#ledger.read();
@@ -307,7 +329,10 @@ export class TestServer {
     }
   }
 
-  /** Waits until all tasks are parked, and checks a worker against them as `muster-agents check` does. */
+  /**
+   * Waits until all tasks are parked, and then checks whether the given worker can continue them. This is the same
+   * check as `muster-agents check`.
+   */
   async check(
     worker: Worker,
     { added = {}, agent }: { added?: Record<string, unknown>; agent?: TestAgent } = {},
@@ -317,13 +342,16 @@ export class TestServer {
     return check.run([new ReadOnlyApi({ url: this.url, key: (agent ?? this).env.MUSTER_KEY }, "MUSTER_KEY")]);
   }
 
-  /** Lets time pass, for the node and the handlers. Sleeps, timeouts and schedules come in their turn. */
+  /** Advances the clock of the node and the handlers. Sleeps, timeouts and schedules that become due fire in order. */
   async skip(ms: number): Promise<void> {
     const { firstWakeMs } = await this.#settle();
     await this.#skipUntil(now() + ms, firstWakeMs);
   }
 
-  /** Skips to the next time of a schedule, and runs that time's task to its end as `run` does. */
+  /**
+   * Advances the clock to the next run of a schedule. Then runs the scheduled task until it ends, in the same way as
+   * `run`.
+   */
   async skipTo(
     name: string,
     { user, answers = [], events = {} }: ScheduleOwner & Pick<RunOptions, "answers" | "events"> = {},
@@ -341,7 +369,7 @@ export class TestServer {
     return this.#finish(this.client.task(run.task_id), answers, unsent);
   }
 
-  /** Stops the workers and the node, and deletes its data. */
+  /** Stops the workers and the node, and deletes the node's data. */
   async close(): Promise<void> {
     for (const worker of this.#serving.keys()) worker.stop();
     await Promise.all(this.#serving.values());

@@ -39,8 +39,10 @@ export class TemporaryNode {
       stream?.setEncoding("utf8").on("data", (text: string) => (this.log += text));
     this.#ended = once(this.#process, "close")
       .then(
-        () => `The node has ended: ${this.log}`,
-        () => "Install the package muster-server, or name the binary in MUSTER_BIN.",
+        () => `The test node exited unexpectedly: ${this.log}`,
+        () =>
+          "The muster binary was not found. Install the package muster-server, or set MUSTER_BIN to the path of " +
+          "the binary.",
       )
       .then((message) => (this.failure = new MusterError(message, "no_server")));
     process.on("exit", this.#kill);

@@ -334,7 +334,10 @@ export class Attempt {
   /** For an operation that an earlier attempt or task has finished: writes its output if this stream lacks it. */
   async replayOutput(scope: Scope, record: StepRecord): Promise<void> {
     if (record.state?.output_omitted && record.attempt === 0)
-      warn(`task ${this.task.id}: step '${record.name}' wrote too much to be kept, so this retry lacks its output`);
+      warn(
+        `task ${this.task.id}: step '${record.name}' wrote too much output to store, so that output is missing ` +
+          "from this retry",
+      );
     if (this.replay.restoreOutput(scope, record)) await this.commit(scope, () => [scope.key]);
     else this.sendOutbox();
   }
@@ -348,8 +351,11 @@ export class Attempt {
   reportLeftBehind(scope: Scope): void {
     const names = this.replay.leaveBehind(scope).map(({ name, key }) => `'${name || key}'`);
     if (names.length === 0) return;
-    const advice = "If a step was renamed, give it its former name, or it runs again.";
-    warn(`task ${this.task.id}: the replay did not reach the recorded ${names.slice(0, 10).join(", ")}. ${advice}`);
+    const advice = "If you renamed a step, set `formerly` to its former name. Otherwise the step runs again.";
+    warn(
+      `task ${this.task.id}: the replay did not reach the recorded operations ${names.slice(0, 10).join(", ")}. ` +
+        `${advice}`,
+    );
     this.replay.save();
   }
 
@@ -424,7 +430,10 @@ export class Attempt {
     if (only?.operation.kind === "step" && only.order === undefined && !other) return only;
     // An exception in such a listener would end the process.
     this.failWith(
-      new Fatal("a callback's write cannot be assigned to a step: wrap it with AsyncResource.bind() there"),
+      new Fatal(
+        "a callback wrote to the task, but Muster cannot determine which step the output belongs to. Wrap the " +
+          "callback with AsyncResource.bind() inside its step",
+      ),
     );
     throw new Interrupted();
   }

@@ -22,7 +22,7 @@ const TITLE_CHARS_MAX = 200;
 
 /** The options of `task.post`. */
 export interface PostOptions extends TurnOptions {
-  /** Another conversation of the task's end user. */
+  /** The name of a different conversation to post to. The conversation belongs to the task's end user. */
   conversation?: string | undefined;
 }
 
@@ -75,7 +75,7 @@ export async function post(
       await attempt.api.request("POST", `${taskPath(attempt)}/turns${query}`, { ...turn, key });
     } catch (error) {
       if (lacksConversation(error))
-        throw new Fatal("this task is in no conversation: pass `conversation` to say where to post");
+        throw new Fatal("this task is not part of a conversation: pass `conversation` to specify where to post");
       // An attempt that was lost before its record has posted this, in other words.
       if (!(error instanceof MusterError && error.code === "idempotency_mismatch") || options.key) throw error;
     }
@@ -93,7 +93,9 @@ export async function setTitle(attempt: Attempt, given: string): Promise<void> {
       await attempt.api.request("PATCH", `${taskPath(attempt)}/conversation`, { title });
     } catch (error) {
       if (!lacksConversation(error)) throw error;
-      throw new Fatal("this task is in no conversation: pass `conversation` when you submit it or its root");
+      throw new Fatal(
+        "this task is not part of a conversation: pass `conversation` when you submit this task or its root task",
+      );
     }
   }
 
@@ -107,7 +109,10 @@ export async function schedule(
   input: unknown,
   terms: ofSchedules.ScheduleTerms,
 ): Promise<unknown> {
-  if ("user" in terms) throw new Fatal("a handler's schedule is for its task's end user, and takes no user");
+  if ("user" in terms)
+    throw new Fatal(
+      "task.schedule() does not accept `user`, because the schedule always belongs to the task's end user",
+    );
   const request: Fields = ofSchedules.scheduleRequest(target, checkedJson("a schedule's input", input), terms);
   const path = schedulePath(attempt, name);
   const readStored = async (): Promise<unknown> => {

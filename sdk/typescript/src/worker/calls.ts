@@ -28,19 +28,21 @@ const RECORD_CHARS = 600;
 
 /** The options of a child task. */
 export interface CallOptions extends TaskOptions {
-  /** Tells it apart from other calls. By default its target and input do. */
+  /** Identifies this call in a replay. By default, a call is identified by its target and input. */
   id?: string;
-  /** Only for `call`: writes the child's output into this task's stream as it comes. */
+  /**
+   * Copies the child task's output to this task's stream as the child writes it. Only `task.call` accepts this option.
+   */
   stream?: boolean | undefined;
 }
 
 /** The options of `task.map`. */
 export interface MapOptions extends Omit<CallOptions, "stream"> {
-  /** How many children are open at once: 1,000 by default. */
+  /** The maximum number of unfinished child tasks at any time. The default is 1,000. */
   limit?: number;
 }
 
-/** The end of one child of `map`. It has `output` or `error`. */
+/** The result of one child task of `map`. It contains either `output` or `error`. */
 export type MapResult<Input = Json, Output = Json> = { index: number; input: Input } & (
   | { output: Output; error?: undefined }
   | { error: TaskFailed; output?: undefined }
@@ -65,7 +67,10 @@ export function variantOf(recordedAs: string, { capability, agreement_id }: Task
 
 function checkInput(record: StepRecord | undefined, asked: string, name: string): void {
   if (record?.digest && record.digest !== asked)
-    throw new ReplayDiverged(`the call '${name}' differs from the one that an earlier attempt made under this id`);
+    throw new ReplayDiverged(
+      `the call '${name}' differs from the call that an earlier attempt made with the same id: compute its ` +
+        "target and input in a step, so that they stay the same in a replay",
+    );
 }
 
 /** The key makes a lost answer harmless. A call that was withdrawn needs another. */
@@ -152,7 +157,8 @@ export function call(
   // Such a task has no attempts, and only a new attempt can take back what a lost child had written.
   if (stream && attempt.claim.attempt === undefined)
     throw new Fatal(
-      "a hosted agent cannot use `stream` in a task that names it as provider: submit the task to a capability",
+      "a hosted agent cannot use `stream` in a task that was sent directly to its agent id: submit the task to a " +
+        "capability instead",
     );
   const { target, type, options, recordedAs } = addressed(callee, rest);
   const input = checkedJson("a call's input", given);
@@ -259,7 +265,8 @@ class Mapping {
 
   #diverge(): never {
     const error = new ReplayDiverged(
-      `the maps to ${this.target} began in another order in an earlier attempt: give each an id`,
+      `the map() calls to ${this.target} started in a different order than in an earlier attempt: give each call ` +
+        "an id",
     );
     this.#attempt.failWith(error);
     throw error;
@@ -405,7 +412,8 @@ export async function* map(
 ): AsyncGenerator<MapResult, void> {
   if (stream) throw new Fatal(ONLY_CALLS_STREAM);
   const { target, type, options, recordedAs } = addressed(callee, rest);
-  if (typeof limit !== "number" || !(limit >= 1)) throw new Fatal("the limit of a map is a number from 1");
+  if (typeof limit !== "number" || !(limit >= 1))
+    throw new Fatal("the `limit` of task.map() must be a number that is 1 or more");
   const inputs = [...given];
   const mapping = new Mapping(
     attempt,

@@ -56,7 +56,7 @@ export class Channel {
     for (let failures = 0; !this.#isClosed; failures += 1) {
       const error = await this.#api.key.current().then(
         (key) => this.#connect(key),
-        (error: unknown) => new Unavailable(`the key's function failed: ${String(error)}`, "unreachable"),
+        (error: unknown) => new Unavailable(`the \`key\` function failed: ${String(error)}`, "unreachable"),
       );
       if (this.#isClosed) return;
       if (this.isReady) {
@@ -147,9 +147,10 @@ export class Channel {
     socket.on("close", () => end(api.unreachable("disconnected")));
     socket.on("unexpected-response", (_, response) => {
       const { statusCode } = response;
-      if (statusCode !== 401 && statusCode !== 403) return end(api.unreachable(`no WebSocket: HTTP ${statusCode}`));
+      if (statusCode !== 401 && statusCode !== 403)
+        return end(api.unreachable(`the WebSocket connection failed: HTTP ${statusCode}`));
       void describeRefusal(response).then((why) => {
-        const message = `Muster refuses this key (${why}): set MUSTER_KEY to a valid one with all scopes.`;
+        const message = `Muster rejected this key (${why}): set MUSTER_KEY to a valid agent key that has all scopes.`;
         end(new Unauthorized(message, "unauthorized"));
       });
     });

@@ -21,15 +21,16 @@ export function requirePrice(attempt: Attempt, price: bigint): void {
   const held = task.escrow === "held" ? toMicros(task.price ?? 0) : 0n;
   if (held < price)
     throw new Fatal(
-      `the price of '${task.capability}' is ${toDecimal(price)}, but this task has ${toDecimal(held)} in escrow`,
+      `the price of '${task.capability}' is ${toDecimal(price)}, but this task has ${toDecimal(held)} in escrow: ` +
+        "submit the task with that price, or negotiate a deal",
     );
 }
 
 function refusalOf({ task }: Attempt, charged: bigint, amount: bigint): Fatal | undefined {
   const refused = `cannot charge ${toDecimal(amount)}`;
-  if (!task.up_to) return new Fatal(`${refused}: the task's client has not set up_to`);
+  if (!task.up_to) return new Fatal(`${refused}: the client must set up_to when it submits the task`);
   const left = toMicros(task.up_to) - charged;
-  return amount > left ? new Fatal(`${refused}: only ${toDecimal(left)} of the task's up_to is left`) : undefined;
+  return amount > left ? new Fatal(`${refused}: only ${toDecimal(left)} of the task's up_to limit is left`) : undefined;
 }
 
 export async function charge(attempt: Attempt, given: Amount): Promise<void> {

@@ -13,18 +13,21 @@ import { operationOf, runOnce, type StepOptions } from "./steps.js";
 
 /** The options of `task.defer`. */
 export interface DeferOptions {
-  /** With `unsuccessful`, the cleanup is skipped if the task completes. Default: `always`. */
+  /** With `unsuccessful`, the cleanup runs only if the task fails or is cancelled. The default is `always`. */
   when?: "always" | "unsuccessful" | undefined;
 }
 
-/** A cleanup that `task.defer` has registered. */
+/** A cleanup task that was registered with `task.defer`. */
 export interface Cleanup {
   id: string;
-  /** Keeps the cleanup from running. It is a step, so a replay does not repeat it. */
+  /** Prevents the cleanup from running. The call is recorded as a step, so a replay does not repeat it. */
   withdraw: () => Promise<void>;
 }
 
-/** How the task ended that deferred a cleanup. `output` and `error` are null if its content was deleted. */
+/**
+ * The outcome of the original task, which is passed to the cleanup tasks that it registered with `defer`. If the
+ * original task's content was deleted, `output` and `error` are null.
+ */
 export interface TaskOutcome {
   taskId: string;
   status: "completed" | "failed" | "cancelled";
@@ -59,8 +62,8 @@ function warnIfWithdrawn(attempt: Attempt, capability: string, id: string): void
   const { key, parent } = attempt.scope();
   if (parent && attempt.replay.records.get(`${key}/step:withdraw ${capability}@${id}#1`))
     warn(
-      `task ${attempt.task.id}: an earlier run of this step withdrew the cleanup '${capability}', and it stays withdrawn. ` +
-        "To cover every try, defer and withdraw it outside the step.",
+      `task ${attempt.task.id}: the cleanup '${capability}' will not run, because an earlier run of this step ` +
+        "withdrew it. Call defer() and withdraw() outside the step, so that the cleanup applies to every try.",
     );
 }
 

@@ -32,32 +32,42 @@ const UPGRADE_POLL_MS = 2_000;
 const FAREWELL_MS = 1_000;
 const STICKY_MS = 30_000;
 
-/** A function that does a task. What it returns completes the task, and what it yields is written. */
+/**
+ * A function that processes a task. The return value becomes the result of the task. If the function is a generator,
+ * each yielded value is written to the task's stream.
+ */
 export type Handler<Input = Json> = (task: WorkerTask<Input>) => unknown;
 
-/** What a typed handler may return. */
+/** The allowed return types of a typed handler. */
 type Returning<Output> =
   Output | PromiseLike<Output> | Generator<string | WorkerPart, Output> | AsyncGenerator<string | WorkerPart, Output>;
 
-/** A handler with schemas. It gets the input as its schema has parsed it, while `task.input` stays as it was sent. */
+/**
+ * A handler that has input and output schemas. Its second argument is the parsed input. `task.input` still contains the
+ * original input.
+ */
 export type TypedHandler<In extends Schema, Out extends Schema> = (
   task: WorkerTask<unknown>,
   input: Parsed<In>,
 ) => Returning<Accepted<Out>>;
 
-/** How a worker runs one handler. */
+/** The options that control how a worker runs a handler. */
 export interface HandlerOptions {
-  /** How many tasks it runs at once: 10 by default. */
+  /** The maximum number of tasks that the handler runs at the same time. The default is 10. */
   slots?: number;
-  /** A task takes this version with its first step, and from then on goes only to workers that have or continue it. */
+  /**
+   * The version of the handler. A task is pinned to this version when it records its first step. After that, a worker
+   * can continue the task only if it has the same version or lists that version in `continues`.
+   */
   version?: number;
-  /** Other versions whose tasks this handler can continue. */
+  /** Lets this handler continue tasks that are pinned to the listed versions. */
   continues?: number[];
-  /** For each attempt. One that takes longer fails with `TimedOut`, and uses a try. */
+  /** The time limit for each attempt. An attempt that takes longer fails with `TimedOut` and counts as a failed try. */
   timeoutMs?: number;
   /**
-   * A woken task or the next turn waits for its last worker, if that is connected: for 30 s with `true`, or for this many
-   * milliseconds, up to an hour. After that any worker takes it, and `task.moved` is true.
+   * Runs a resumed task or the next turn on the same worker as before, if that worker is connected. With `true`, the
+   * task waits up to 30 seconds for that worker. A number sets the wait in milliseconds, up to one hour. After the
+   * wait, any worker can claim the task. `task.moved` is true if the task runs on a different worker.
    */
   sticky?: boolean | number | undefined;
 }
@@ -239,7 +249,11 @@ export class Consumer implements Transport, Listener {
   /** An older node would drop the records without a word, so the worker asks before it takes any task. */
   async #awaitUpgrade(): Promise<void> {
     for (let asked = 0; !this.#hasRecords; asked += 1) {
-      if (asked === 1) console.warn("Waiting until all nodes of Muster are upgraded: this library needs step records.");
+      if (asked === 1)
+        console.warn(
+          "Waiting until all nodes of Muster are upgraded. This library needs step records, which older nodes do " +
+            "not support.",
+        );
       if (asked > 0) await sleep(UPGRADE_POLL_MS);
       try {
         this.#hasRecords = (await this.channel.pushOnce("work.ready", '{"slots":0,"records":{}}')).records === true;
@@ -278,7 +292,7 @@ export class Consumer implements Transport, Listener {
       this.#started.add(attempt);
       await supervise(attempt, handler, timeoutMs);
     } catch (error) {
-      console.error(`task ${attempt.task.id} could not be ended:`, error);
+      console.error(`task ${attempt.task.id}: cannot report the end of the attempt to the server:`, error);
     }
     unwatch();
     if (this.#byTask.get(attempt.task.id) === attempt) this.#byTask.delete(attempt.task.id);

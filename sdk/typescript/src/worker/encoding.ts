@@ -54,7 +54,8 @@ export function checkedDepth<T>(what: string, value: T): T {
 
 /** The server refuses such a name only when it is stored, which would fail the task. */
 export function checkedName(name: string): string {
-  if (/\p{Surrogate}/u.test(name)) throw new Fatal(`the name ${JSON.stringify(name)} has an unpaired surrogate`);
+  if (/\p{Surrogate}/u.test(name))
+    throw new Fatal(`the name ${JSON.stringify(name)} is not valid Unicode, because it has an unpaired surrogate`);
   return name;
 }
 

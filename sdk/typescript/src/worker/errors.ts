@@ -7,11 +7,11 @@ import { asText } from "../client/values.js";
 
 const ERROR_CHARS_MAX = 6_000;
 
-/** Throw it in a handler to fail the task without another try. An end user is shown only its `userMessage`. */
+/** Throw this error in a handler to fail the task without retrying. End users see only the `userMessage`. */
 export class Fatal extends Error {
   override name = "Fatal";
   declare readonly userMessage?: string;
-  /** The server's name for the error, if it has refused an operation such as `task.send`. */
+  /** The server's error code. It is set if the server rejected an operation such as `task.send`. */
   declare readonly code?: string;
 
   constructor(message?: string, options?: { cause?: unknown; userMessage?: string }) {
@@ -20,12 +20,18 @@ export class Fatal extends Error {
   }
 }
 
-/** A negotiation ended without an agreement within the limit. Unless it is caught, the task fails without another try. */
+/**
+ * A negotiation ended without an agreement within the price limit. If the handler does not catch this error, the task
+ * fails without retrying.
+ */
 export class NoDeal extends Fatal {
   override name = "NoDeal";
 }
 
-/** Throw it in a handler or step to fail this try. The next begins after so many milliseconds. */
+/**
+ * Throw this error in a handler or step to fail the current try. The next try starts after the given number of
+ * milliseconds.
+ */
 export class Retry extends Error {
   override name = "Retry";
 
@@ -39,7 +45,10 @@ export class Retry extends Error {
   }
 }
 
-/** For a provider that says "come back later". The step or handler runs again after that time, and uses no try. */
+/**
+ * Runs the step or handler again after a delay, without counting a failed try. Use this error when a model provider
+ * reports a rate limit, for example.
+ */
 export class RetryLater extends Retry {
   override name = "RetryLater";
 
@@ -48,7 +57,7 @@ export class RetryLater extends Retry {
   }
 }
 
-/** A try of a step, an attempt of the handler or the wait for an event took longer than its timeout. */
+/** A step, a handler or a wait for an event exceeded its timeout. */
 export class TimedOut extends Error {
   override name = "TimedOut";
 }
@@ -58,10 +67,13 @@ export class ReplayDiverged extends Fatal {
   override name = "replay_diverged";
 }
 
-/** The task was parked or cancelled. From then on all its methods throw this, and the handler's result is ignored. */
+/**
+ * Signals that the task was parked or cancelled. After that, every task method throws this error, and the handler's
+ * result is ignored.
+ */
 export class Interrupted extends DOMException {
   constructor() {
-    super("The task was parked or cancelled; throw this on", "AbortError");
+    super("The task was parked or cancelled. If you catch this error, rethrow it", "AbortError");
   }
 }
 

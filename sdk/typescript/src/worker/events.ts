@@ -18,16 +18,19 @@ import { makeTime, makeTimeAgain } from "./waits.js";
 /** Only the server can send an event whose name begins with this. */
 export const DEAL_PREFIX = "muster:deal:";
 
-/** What a task's client has sent, or what has come to its callback URL. */
+/**
+ * An external event for a task. An event comes from a client's `notify` call or from a request to the task's callback
+ * URL.
+ */
 export interface TaskEvent<Body = Json> {
   name: string;
-  /** Its JSON; null if it is no JSON. */
+  /** The body parsed as JSON, or null if the body is not JSON. */
   body: Body;
-  /** The body byte for byte, which a signature covers. */
+  /** The exact bytes of the body. Use these bytes to verify a webhook signature. */
   raw: Uint8Array;
-  /** A callback's headers, by their names in lower case. */
+  /** The HTTP headers of the callback request. Header names are in lower case. */
   headers: Record<string, string>;
-  /** A callback's query string as it was sent, without the `?`. It is absent if there was none. */
+  /** The raw query string of the callback request, without the `?`. It is absent if the request had no query string. */
   query?: string;
 }
 
@@ -54,11 +57,12 @@ function eventOf({ name, text, base64 = "", headers, query }: StoredEvent, isOld
   return query ? { ...event, query } : event;
 }
 
+// A replay builds this text again. Do not reword it, because a parked handler may have passed it to a call.
 const timedOut = (name: string): TimedOut => new TimedOut(`the event '${name}' has not come in time`);
 
 export async function receive(attempt: Attempt, name: string, options: ReceiveOptions): Promise<unknown> {
   checkedString("an event's name", name);
-  if (!Number.isFinite(options.timeoutMs ?? 0)) throw new Fatal("timeoutMs is a number of milliseconds");
+  if (!Number.isFinite(options.timeoutMs ?? 0)) throw new Fatal("timeoutMs must be a number of milliseconds");
   const { inboxes, replay } = attempt;
   let own: Scope | undefined;
   async function work(scope: Scope, record: StepRecord | undefined): Promise<StoredEvent | undefined> {
@@ -190,7 +194,7 @@ export function url(attempt: Attempt, name: string): Promise<string> {
       return (await attempt.endingIfLost(attempt.api.request<{ url: string }>("POST", path, { name })))?.url;
     } catch (error) {
       if (!(error instanceof MusterError && ["invalid_payload", "limit_reached"].includes(error.code))) throw error;
-      throw new Fatal(`the event '${name}' gets no URL: ${error.message}`, { cause: error });
+      throw new Fatal(`cannot create a callback URL for the event '${name}': ${error.message}`, { cause: error });
     }
   }
   return libraryStep(attempt, { name: `url of ${name}`, id: "url" }, ask, []) as Promise<string>;

@@ -9,7 +9,7 @@ export function languageError(records: StepRecord[]): ReplayDiverged | undefined
   const language = records.map(({ state }) => state?.language).find((name) => name && name !== LANGUAGE);
   if (!language) return undefined;
   return new ReplayDiverged(
-    `this task's steps were recorded in another language (${language}), which the ${LANGUAGE} library ` +
-      `cannot replay: retry the task with a ${language} worker, and give the ported handler a new version`,
+    `this task's steps were recorded in another language (${language}), so the ${LANGUAGE} library cannot replay ` +
+      `them. Retry the task with a ${language} worker, and give the ported handler a new version`,
   );
 }

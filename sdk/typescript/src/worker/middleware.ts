@@ -4,17 +4,20 @@ import type { Attempt } from "./attempt.js";
 import { awaitedLater, Fatal, Interrupted, RetryLater } from "./errors.js";
 import type { WorkerTask } from "./task.js";
 
-/** What a middleware is wrapping. */
+/** Describes the handler or step that a middleware is about to run. */
 export interface MiddlewareCall {
   kind: "handler" | "step";
-  /** The capability, or the step's name. */
+  /** The capability name for a handler, or the step name for a step. */
   name: string;
   task: WorkerTask;
 }
 
 /**
- * Wraps handlers and steps. `next` runs the wrapped code, and rejects if that fails. If the task is parked, cancelled or
- * handed over instead, `next` resolves to `undefined`. A middleware that returns nothing leaves the outcome unchanged.
+ * A function that wraps handlers and steps.
+ *
+ * Call `next` to run the wrapped code. `next` rejects if that code fails. It resolves to `undefined` if the task is
+ * parked, cancelled or handed over to another worker. If the middleware returns nothing, the outcome of the wrapped
+ * code is used.
  */
 export type Middleware = (call: MiddlewareCall, next: () => Promise<unknown>) => unknown;
 

@@ -105,7 +105,7 @@ export class Namesakes {
     const own = this.#atPlace(place);
     // A checkpoint has no digests.
     if (own && own.digest === undefined) return this.#take(own.key);
-    if (this.#overruled.has(digest)) throw diverged(name, "began in another order than in an earlier attempt");
+    if (this.#overruled.has(digest)) throw diverged(name, "started in a different order than in an earlier attempt");
     if (this.#isUnordered) return this.#keyInAnyOrder(place, digest, name, isInterchangeable);
     if (own?.digest === digest) return this.#take(own.key);
     const match = this.#match(digest);
@@ -157,7 +157,7 @@ export class Namesakes {
     const match = this.#match(digest);
     // Even equal arguments do not tell all, since the function may be a closure.
     if (!isInterchangeable && (alike > 1 || Number(this.#calls.get(digest)) > 1) && this.#byDigest.has(digest))
-      throw diverged(name, "begin in an order that can vary, and their arguments do not tell them apart");
+      throw diverged(name, "can start in any order, and a replay cannot distinguish them by their arguments");
     return match ? this.#take(match.key) : this.#newKey(place);
   }
 
@@ -187,12 +187,14 @@ export class Namesakes {
 }
 
 function diverged(name: string, what: string): ReplayDiverged {
-  return new ReplayDiverged(`the steps named '${name}' ${what}: give each an id, or pass what differs as an argument`);
+  return new ReplayDiverged(
+    `the steps named '${name}' ${what}: give each step an id, or pass each step different arguments`,
+  );
 }
 
 function repeated(name: string, what: string): ReplayDiverged {
   return new ReplayDiverged(
-    `'${name}' ${what} what an earlier attempt did, because the arguments or the order have changed: ` +
-      "compute amounts and payloads in a step, and put each parallel branch into a step with an id",
+    `'${name}' ${what} an operation of an earlier attempt, because the arguments or the order of operations ` +
+      "changed. Compute amounts and payloads in a step, and wrap each parallel branch in a step that has an id",
   );
 }

@@ -20,9 +20,9 @@ const TASK_ENDED = "its task has ended";
 export interface NegotiateOptions {
   /** The first offer. */
   offer: Amount;
-  /** The highest price to agree to. Default: `offer`. */
+  /** The highest price to agree to. The default is the value of `offer`. */
   limit?: Amount | undefined;
-  /** What the deal is for. Default: the capability for which the agent was discovered. */
+  /** The capability that the deal covers. The default is the capability that you passed to `discover`. */
   capability?: string | undefined;
 }
 

@@ -27,7 +27,8 @@ export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields, se
     async (scope, record) => {
       if (record && record.digest !== asked)
         throw new ReplayDiverged(
-          `the question '${name}' differs from the one that an earlier attempt asked under this id`,
+          `the question '${name}' differs from the question that an earlier attempt asked with the same id: ` +
+            "compute its content in a step, so that it stays the same in a replay",
         );
       if (!record) checkedDepth("a question", checkedJson("a question", { ...question, timeoutMs }));
       if (!record && Number.isNaN(Number(timeoutMs ?? 0)))

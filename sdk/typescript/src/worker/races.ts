@@ -17,7 +17,10 @@ function firstOf(attempt: Attempt, race: Scope, branches: Branches): Promise<[st
   const recorded = all.filter(([name]) => isFinished(replay.records.get(`${race.key}/branch:${name}#1`)));
   const { status, result } = replay.records.get(race.key) ?? {};
   if (status === "completed" && recorded.length === 0)
-    throw new ReplayDiverged(`the race '${race.label}' no longer has the branch '${asText(result)}', which has won`);
+    throw new ReplayDiverged(
+      `the race '${race.label}' no longer has the branch '${asText(result)}', which won in an earlier attempt: ` +
+        "restore that branch",
+    );
   const onSettled = (winner: Scope): void =>
     attempt.aborted([...race.open].filter((branch) => branch !== winner).flatMap((loser) => replay.abort(loser)));
   return new Promise((resolve, reject) => {
@@ -37,7 +40,9 @@ export function race(attempt: Attempt, branches: Branches, id: string | undefine
   const { replay } = attempt;
   const label = Object.keys(branches).join(", ");
   if (!label || Object.values(branches).some((work) => typeof work !== "function"))
-    throw new Fatal("a race needs functions by their names, as in task.race({ answer: () => task.ask(…), … })");
+    throw new Fatal(
+      "task.race() needs an object of named functions, as in task.race({ answer: () => task.ask(…), … })",
+    );
   const operation = { kind: "race", name: `race:${id ?? label}`, label, digest: PARTIAL } as const;
   return attempt.operation(id ? operation : { ...operation, recognition: "step" }, async (scope, record) => {
     const isNew = !isFinished(record);

@@ -160,7 +160,7 @@ export class Relay {
     work.catch((error: Error) => {
       if (this.#closing.signal.aborted || attempt.hasEnded) return;
       if (!(error instanceof Unavailable)) return attempt.failWith(error);
-      warn(`task ${attempt.task.id}: its child's stream cannot be read: ${error.message}`);
+      warn(`task ${attempt.task.id}: cannot read the stream of a child task: ${error.message}`);
       attempt.parkFor(SILENCE_MS);
     });
   }

@@ -121,8 +121,9 @@ export class ChildStream {
 
   #incomplete(why: string): Fatal {
     return new Fatal(
-      `the output of the child ${this.#child} cannot be relayed, because its stream ${why}. Retry this task ` +
-        "without `stream` to use the child's result, or with this call as `from` to run and pay for a new child",
+      `the output of the child task ${this.#child} cannot be relayed, because its stream ${why}. To use the ` +
+        "child's result, retry this task without `stream`. To run and pay for a new child, retry with `from` set to " +
+        "this call",
     );
   }
 }

@@ -220,7 +220,10 @@ export class Replay {
       scope.hasDropped = true;
       if (scope.parent) append(scope.final, output);
     } else if (scope.open.size > 0) {
-      throw new Fatal("a write outside a step cannot be ordered while parallel branches run: move it into a step");
+      throw new Fatal(
+        "the handler wrote output outside a step while parallel branches were running, so a replay could not " +
+          "reproduce the order: move the write into a step",
+      );
     } else if (this.maySend(scope)) {
       this.#writer = scope;
       this.outbox.add(output);
@@ -415,7 +418,8 @@ export class Replay {
     if (!isReplaying) return;
     const mark = this.records.marks.get(key);
     throw new ReplayDiverged(
-      `the replay did not reach ${mark}, as an earlier attempt did: put what differs between runs into a step`,
+      `the replay did not reach ${mark}, which an earlier attempt reached: move code whose result can change ` +
+        "between runs into a step",
     );
   }
 

@@ -103,7 +103,7 @@ async function check(attempt: Attempt, rivals: Contender[]): Promise<void> {
   if (asked.length === 0) return;
   for (const rival of asked) rival.isBeingChecked = true;
   await outcomes.refresh().catch((error: Error) => {
-    if (!attempt.hasEnded) warn(`task ${attempt.task.id}: its records cannot be read: ${error.message}`);
+    if (!attempt.hasEnded) warn(`task ${attempt.task.id}: cannot read the step records: ${error.message}`);
     attempt.interrupt("lost");
   });
   for (const rival of asked) rival.isBeingChecked = false;

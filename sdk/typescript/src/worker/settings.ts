@@ -11,17 +11,23 @@ const DRAIN_MS = 25_000;
 /** The options of a `Worker`. */
 export interface WorkerOptions extends ConnectionOptions {
   /**
-   * How long running steps may take once the worker is stopped, before their tasks are released. Default: 25 s.
-   * `MUSTER_DRAIN_SECONDS` overrides it.
+   * How long the worker waits for running steps during shutdown. After this time, it returns the remaining tasks to the
+   * queue. The default is 25 seconds. `MUSTER_DRAIN_SECONDS` overrides this option.
    */
   drainTimeoutMs?: number;
-  /** In the marketplace: the Ed25519 seed that signs offers, in base64 or hex. Default: `MUSTER_SIGNING_KEY`. */
+  /**
+   * In the marketplace: the Ed25519 seed for signing offers, encoded as base64 or hex. The default is
+   * `MUSTER_SIGNING_KEY`.
+   */
   signingKey?: string | undefined;
-  /** Identifies this process on its attempts and for `sticky`. Default: `MUSTER_WORKER_NAME`, or else `host:pid`. */
+  /**
+   * Identifies the worker in the list of a task's attempts. Muster also uses the name to route `sticky` tasks. The
+   * default is `MUSTER_WORKER_NAME`, or `host:pid` if that is not set.
+   */
   name?: string | undefined;
   /**
-   * Serves `GET /ready` and `GET /live` on this port, even while the event loop is blocked. Default:
-   * `MUSTER_PROBE_PORT`. It listens on all interfaces, or on `MUSTER_PROBE_HOST`.
+   * The port for the health probes `GET /ready` and `GET /live`. The default is `MUSTER_PROBE_PORT`. The probes respond
+   * even while the event loop is blocked. The worker listens on all interfaces unless you set `MUSTER_PROBE_HOST`.
    */
   probePort?: number | undefined;
 }

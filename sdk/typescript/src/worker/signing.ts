@@ -20,7 +20,9 @@ export class SigningKey {
     const seed = given.trim();
     const isHex = /^[0-9a-f]{64}$/i.test(seed);
     if (!isHex && !/^[\w+/-]{43}=?$/.test(seed))
-      throw unusable("The signing key (MUSTER_SIGNING_KEY) must be an Ed25519 seed of 32 bytes, in base64 or hex.");
+      throw unusable(
+        "The signing key (MUSTER_SIGNING_KEY) must be an Ed25519 seed of 32 bytes, encoded as base64 or hex.",
+      );
     const key = Buffer.concat([PKCS8_PREFIX, Buffer.from(seed, isHex ? "hex" : "base64")]);
     this.#key = createPrivateKey({ key, format: "der", type: "pkcs8" });
     const spki = createPublicKey(this.#key).export({ format: "der", type: "spki" });
@@ -59,15 +61,15 @@ export class Signer {
   async #register(): Promise<Identity> {
     const seed = this.#seed || setting(["MUSTER_SIGNING_KEY"]);
     if (!seed)
-      throw unusable("Negotiating needs a signing key. Set MUSTER_SIGNING_KEY, or run `muster init` to create one.");
+      throw unusable("Negotiating needs a signing key. Set MUSTER_SIGNING_KEY, or run `muster init` to create a key.");
     const key = new SigningKey(seed);
     const { id, public_key } = await this.#api.request<{ id: string; public_key?: string }>("GET", "/api/v1/agents/me");
     if (!public_key)
       await this.#api.request("PUT", `${pathOf("agents", id)}/public_key`, { public_key: key.publicKey });
     else if (public_key !== key.publicKey)
       throw unusable(
-        "This agent has another public key than that of the signing key. Set MUSTER_SIGNING_KEY to the matching " +
-          `key, or have the operator replace the public key with PUT ${pathOf("agents", id)}/public_key.`,
+        "The signing key does not match this agent's public key. Set MUSTER_SIGNING_KEY to the matching key, or " +
+          `ask the operator to replace the public key with PUT ${pathOf("agents", id)}/public_key.`,
       );
     return { agent: id, key };
   }

@@ -77,7 +77,9 @@ export async function continueChildren(attempt: Attempt, requests: ChildRequest[
       attempt.throwIfEnded();
       const call = attempt.replay.records.get(callKey(request));
       const step = call ? ` of step ${call.number}` : "";
-      attempt.failWith(new Fatal(`the started child${step} was not continued: ${(error as Error).message}`));
+      attempt.failWith(
+        new Fatal(`this retry could not continue the background child task${step}: ${(error as Error).message}`),
+      );
     }
     attempt.throwIfEnded();
   }

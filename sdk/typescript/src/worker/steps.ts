@@ -30,18 +30,28 @@ import { makeTime, makeTimeAgain, waitUntil } from "./waits.js";
 const BACKOFF_MS = 1_000;
 const BACKOFF_MS_MAX = 600_000;
 
-/** A step's name with its options. */
+/** The name and options of a step. */
 export interface StepOptions {
   name: string;
-  /** Tells it from other steps of this name, where their order can vary. */
+  /**
+   * Distinguishes steps that have the same name. Set an id if those steps can start in a different order in each run.
+   */
   id?: string | number;
-  /** Its name in an earlier version of the handler, whose result still counts. */
+  /** The previous name of a renamed step. A replay reuses a result that was recorded under that name. */
   formerly?: string;
-  /** How often it is tried again before the handler gets its error. If that is not caught, the task is a dead letter. */
+  /**
+   * The number of times to retry the step before its error is passed to the handler. If the handler does not catch that
+   * error, the task fails and is listed as a dead letter.
+   */
   retries?: number;
-  /** The pause before its first retry, which doubles each time up to ten minutes. Default: a second. */
+  /**
+   * The delay before the first retry. The delay doubles with each retry, up to ten minutes. The default is one second.
+   */
   backoffMs?: number;
-  /** For each try. A try that takes longer fails with `TimedOut`, and `task.stepSignal()` is aborted. */
+  /**
+   * The time limit for each try of the step. A try that takes longer fails with `TimedOut`, and `task.stepSignal()` is
+   * aborted.
+   */
   timeoutMs?: number;
 }
 
@@ -57,7 +67,9 @@ export function operationOf(
   args: unknown[],
 ): Operation {
   if (!(Number.isInteger(retries) && retries >= 0 && backoffMs >= 0 && timeoutMs > 0))
-    throw new Fatal(`step "${name}" needs retries and backoffMs from 0, and a timeoutMs above 0`);
+    throw new Fatal(
+      `step "${name}": \`retries\` and \`backoffMs\` must be 0 or more, and \`timeoutMs\` must be positive`,
+    );
   const suffix = id === undefined ? "" : `@${id}`;
   const names = {
     name: `step:${name}${suffix}`,
@@ -122,7 +134,7 @@ export async function requestStep<T>(attempt: Attempt, step: RequestStep, work: 
 async function parse(name: string, schema: Schema, value: unknown): Promise<unknown> {
   const checked = await check(schema, value);
   if (!checked.misfit) return checked.value;
-  throw new Fatal(`the result of step "${name}" does not fit its schema: ${checked.misfit.reason}`);
+  throw new Fatal(`the result of step "${name}" does not match its schema: ${checked.misfit.reason}`);
 }
 
 interface RunOptions extends Partial<StepOptions> {
@@ -265,7 +277,7 @@ export async function idempotencyKey(attempt: Attempt): Promise<string> {
 
 export function currentStep(attempt: Attempt, method: string): Scope {
   const scope = attempt.scope();
-  if (!scope.parent) throw new Fatal(`task.${method}() is for the function of a step`);
+  if (!scope.parent) throw new Fatal(`task.${method}() can only be called inside a step`);
   return scope;
 }
 

@@ -37,7 +37,7 @@ export async function supervise(attempt: Attempt, handler: () => Promise<unknown
   captureConsole();
   try {
     await attempt.load().catch((error: Error) => {
-      warn(`task ${attempt.task.id}: its records cannot be read: ${error.message}`);
+      warn(`task ${attempt.task.id}: cannot read the step records: ${error.message}`);
       attempt.interrupt("lost");
     });
     // A replay may have nothing new to pay for.
@@ -80,7 +80,10 @@ async function outcomeOf(
   let parking: Parking | undefined;
   const settle = (outcome: Outcome): void => {
     if ((parking || attempt.stopReason === "timed_out") && "output" in outcome)
-      warn(`task ${task.id}: the handler went on after it was parked or timed out; its result is ignored`);
+      warn(
+        `task ${task.id}: the handler continued after the task was parked or timed out, so its result is ` +
+          "ignored. Rethrow Interrupted if you catch it.",
+      );
     returned = outcome;
     attempt.isHandlerRunning = false;
     attempt.isFailing = "error" in outcome;

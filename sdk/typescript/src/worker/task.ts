@@ -35,16 +35,21 @@ import { messages, sleep } from "./waits.js";
 
 /** The options of `ask` and `approve`. */
 export interface QuestionOptions<Answer> {
-  /** The id under which the question is answered. By default it is derived from the question's content. */
+  /** The id that clients use to answer the question. By default, the id is derived from the content of the question. */
   id?: string;
-  /** Who may answer. `owner` excludes the end user. */
+  /**
+   * Specifies who can answer the question. With `owner`, your staff or backend must answer, and the end user cannot.
+   */
   to?: "client" | "owner";
-  /** The answer after `timeoutMs`, which is 7 days by default. Without one the task fails then. */
+  /**
+   * The answer to use if nobody answers within `timeoutMs` (7 days by default). If you do not set a default answer, the
+   * task fails when the question expires.
+   */
   default?: Answer;
   timeoutMs?: number;
 }
 
-/** A value as it comes back from a record: a `Date`, for one, is a string. */
+/** The type of a value after JSON serialization. For example, a `Date` becomes a string. */
 export type Stored<T> = 0 extends 1 & T
   ? T
   : T extends ArrayBufferView | ArrayBuffer
@@ -60,56 +65,84 @@ export type Stored<T> = 0 extends 1 & T
             : T;
 
 /**
- * What a handler gets: the task's input, and the means to answer, ask and wait. After a wait or a lost worker the
- * handler runs again from its top, so code outside `step` may run twice.
+ * The object that a handler receives. It contains the task's input, and has methods to write output, ask questions and
+ * wait.
+ *
+ * After a long wait or a worker crash, Muster runs the handler again from the beginning. This is called a replay. Code
+ * outside `step` can therefore run more than once.
  */
 export interface WorkerTask<Input = Json> {
   id: string;
-  /** What the caller has sent. */
+  /** The input that the client submitted. */
   input: Input;
-  /** `input.text`, or the input if that is a string. */
+  /** The `text` field of the input. If the input is a string, this is the input itself. */
   text: string;
-  /** The `options` that the caller has sent. */
+  /** The `options` that the client submitted. */
   options: Json;
-  /** The files of the turn's message, or those anywhere in a plain task's input. */
+  /**
+   * The files that are attached to this turn's message. For a task outside a conversation, the list contains all files
+   * in the input.
+   */
   files: TaskFile[];
-  /** Counts the runs of the handler from 1, also those after a wait. */
+  /**
+   * The number of the current attempt, starting at 1. The number also increases when the task resumes after being
+   * parked.
+   */
   attempt: number;
-  /** The end user that the task is for. */
+  /** The id of the end user that the task belongs to. */
   user: string | null;
-  /** What the end user's token says. Unlike `input`, the user cannot forge it. */
+  /**
+   * The claims in the end user's token. The end user cannot forge these values, so you can use them for authorization.
+   */
   claims: Fields;
-  /** What the client has attached to the task. */
+  /** The custom metadata that the client attached to the task. */
   metadata: Json;
-  /** The tags that its client, its parent or its end user's token has given it. */
+  /** The tags of the task. Tags come from the client, the parent task or the end user's token. */
   tags: Record<string, string>;
-  /** The name of the conversation that this task is a turn of. */
+  /** The name of the conversation, if this task is a conversation turn. */
   conversation: string | null;
-  /** Whether its message is an instruction, which the end user has neither written nor seen. */
+  /**
+   * True if the message of this turn is an instruction. An instruction comes from your code and is hidden from the end
+   * user.
+   */
   isInstruction: boolean;
-  /** The schedule that has started it, and the time that it is for. */
+  /** The name of the schedule that started this task, and the scheduled start time. */
   scheduledBy: { name: string; dueAt: Date } | null;
-  /** The id of the agent that submitted the task. In a handler of `worker.on`, it is the worker's own. */
+  /**
+   * The id of the agent that submitted the task. In a `worker.on` handler, this is the id of the worker's own agent.
+   */
   client: string;
-  /** What the task pays when it completes, as a decimal string. */
+  /** The price that the client pays when the task completes, as a decimal string. */
   price: string | null;
-  /** The most that `charge` can take in this task, as a decimal string. */
+  /**
+   * The maximum total that this task can `charge`, as a decimal string. For a retried task, earlier charges are already
+   * subtracted.
+   */
   upTo: string | null;
-  /** In a handler of `worker.on`: the id of the agent that sent the message, made the offer or opened the vote. */
+  /**
+   * The id of the agent that sent the message, made the offer or opened the vote. It is set only in `Worker.on`
+   * handlers.
+   */
   sender: string | null;
-  /** In a handler for messages: the message's id. */
+  /** The id of the message that this task handles. It is set only in message handlers. */
   messageId: string | null;
-  /** Aborted when the task is cancelled, parked or taken over. */
+  /** Aborted when the task is cancelled, parked or taken over by another worker. */
   signal: AbortSignal;
-  /** Why `signal` was aborted, or null until then. Read it from the task when you need it, because it changes. */
+  /**
+   * The reason why `signal` was aborted, or null if it has not been aborted. The value changes during the run, so do
+   * not destructure it in advance.
+   */
   readonly stopReason: StopReason | null;
-  /** Whether the last attempt or the previous turn ran on a worker with another name, which has its local files. */
+  /**
+   * True if the previous attempt or turn ran on a worker with a different name. In that case, local files from the
+   * earlier run may be missing.
+   */
   moved: boolean;
-  /** In a cleanup: how the task ended that deferred it. */
+  /** In a cleanup handler, this is the outcome of the task that called `defer`. */
   outcome: TaskOutcome | null;
-  /** Adds text to the answer. It waits only if much is unsent. */
+  /** Appends text to the task's output stream. The call waits only if the send buffer is full. */
   write: (text: string | null | undefined) => Promise<void>;
-  /** Adds a part such as `{type: "reasoning", text}`. */
+  /** Appends a structured part to the task's output stream, such as `{"type": "reasoning", "text": "..."}`. */
   part: {
     (part: WorkerPart): Promise<void>;
     /** A part whose `type` the compiler does not know. */
@@ -117,25 +150,48 @@ export interface WorkerTask<Input = Json> {
       part: Unknown & (Part["type"] extends Unknown["type"] ? unknown : never),
     ): Promise<void>;
   };
-  /** The earlier turns and this turn's message; or only those after the turn with this id, or the last few. */
+  /**
+   * Returns the conversation history, including the message of the current turn. Set `after` to a turn id to get only
+   * the later turns. Set `last` to limit the number of earlier turns.
+   */
   history: (options?: { after?: string | undefined; last?: number | undefined } & HistoryFiles) => Promise<History>;
-  /** The content of a stored file, or of one in a `data:` URL. A link is refused. */
+  /** Returns the content of a stored file or a `data:` URL. External URLs are rejected. */
   read: (file: FileLike) => Promise<Uint8Array<ArrayBuffer>>;
-  /** Like `read`, but in pieces. */
+  /** Yields the content of a stored file or a `data:` URL in chunks. */
   readStream: (file: FileLike) => AsyncGenerator<Uint8Array, void>;
-  /** Writes a file to a path, which gets all of it or nothing. */
+  /** Downloads a file to `path`. The write is atomic, so a failed download does not leave a partial file. */
   download: (file: FileLike, path: string) => Promise<void>;
-  /** Stores a file, and adds it to the answer. It is a step, so a replay gets the first file. */
+  /**
+   * Uploads a file and attaches it to the answer. The upload is recorded as a step, so a replay returns the file that
+   * was already uploaded.
+   */
   file: (data: FileData, options?: UploadOptions) => Promise<StoredFile>;
-  /** Like `file`, but it adds nothing to the answer. */
+  /** Uploads a file in the same way as `file`, but does not attach it to the answer. */
   upload: (data: FileData, options?: UploadOptions) => Promise<StoredFile>;
-  /** A signed address, which needs no key. */
+  /**
+   * Returns a signed URL for downloading the file without a key. By default, the URL is valid for one hour. If the file
+   * is not stored in Muster, its URL is returned unchanged.
+   */
   fileUrl: (file: FileLike, options?: FileUrlOptions) => Promise<string>;
-  /** What the nearest completed turn before this one has kept, or else `{}`. */
+  /**
+   * Returns the most recent state that a completed earlier turn saved with `keep`. Returns `{}` if no state was saved.
+   */
   state: <State = Fields>(name?: string) => Promise<Partial<State>>;
-  /** Gives JSON to later turns. It is stored when this turn completes, and only then. */
+  /** Saves a JSON value that later turns can read with `state`. The value is stored only if this turn completes. */
   keep: (state: unknown, name?: string) => void;
-  /** Runs a function once; a replay gets its result. With a `schema`, both get what that makes of the result. */
+  /**
+   * Runs a function as a durable step, and records its result.
+   *
+   * A replay returns the recorded result instead of calling the function again. If you pass a `schema`, the result is
+   * parsed with that schema in the first run and in every replay.
+   *
+   * ```ts
+   * worker.task("ticket", async (task) => {
+   *   const ticketId = await task.step("create id", () => crypto.randomUUID());
+   *   return `Created ticket ${ticketId}`;
+   * });
+   * ```
+   */
   step: {
     <Output, Args extends unknown[]>(
       options: StepOptions & { schema: Schema<Output> },
@@ -148,19 +204,67 @@ export interface WorkerTask<Input = Json> {
       ...args: Args
     ): Promise<Stored<Awaited<Result>>>;
   };
-  /** Within a step: a key for its payment, which is the same in all attempts and retries. */
+  /**
+   * Returns an idempotency key for the current step, which you can pass to a payment API, for example. The key is the
+   * same in every attempt and retry. Call this method inside a step.
+   */
   idempotencyKey: () => Promise<string>;
-  /** Counts what was used, as in `use({ tokens: 1840, cost: "0.012" })`. Call it in the step that has paid for it. */
+  /**
+   * Records usage, as in `use({ tokens: 1840, cost: "0.012" })`. Call this method inside the step that caused the
+   * usage.
+   */
   use: (amounts: UsedAmounts) => Promise<void>;
-  /** Waits until the rules allow these amounts, and counts them. Call it first in a step: a long wait parks the task. */
+  /**
+   * Waits until the rules allow the given usage, and then records that usage.
+   *
+   * Call this method at the start of a step. A long wait parks the task, and the step then runs again from its
+   * beginning.
+   */
   acquire: (amounts: UsedAmounts) => Promise<void>;
-  /** Within a step: like `signal`, and also aborted when the step's try has timed out or has lost a race. */
+  /**
+   * Returns an abort signal for the current step. The signal is aborted when `signal` is aborted, when the step times
+   * out, or when the step loses a race. Call this method inside a step.
+   */
   stepSignal: () => AbortSignal;
-  /** Asks a person for consent: to the tool call whose id is `call`, or else to one that this writes. */
+  /**
+   * Asks a person for approval, and returns true if the person approves.
+   *
+   * To request approval for an existing tool call, pass its id as `call`. Otherwise, this method writes a tool call
+   * part to represent the request.
+   *
+   * ```ts
+   * worker.task("refund", async (task) => {
+   *   const approved = await task.approve("Refund this order?", { timeoutMs: 3_600_000, default: false });
+   *   return approved ? "Approved" : "Denied";
+   * });
+   * ```
+   */
   approve: (prompt: string, options?: QuestionOptions<boolean> & { call?: string }) => Promise<boolean>;
-  /** Asks a person for any JSON, which you must check. `schema` is a JSON Schema of the answer. */
+  /**
+   * Asks a person a question, and returns the answer. `schema` is a JSON Schema that describes the expected answer. The
+   * answer can be any JSON value, so you must validate it.
+   *
+   * ```ts
+   * worker.task("greet", async (task) => {
+   *   const name = await task.ask("What is your name?", { schema: { type: "string" } });
+   *   return `Hello, ${name}!`;
+   * });
+   * ```
+   */
   ask: <Answer = Json>(prompt: string, options?: QuestionOptions<Answer> & { schema?: object }) => Promise<Answer>;
-  /** Runs a child task. Returns its output, or else the text that it wrote. Throws `TaskFailed`. */
+  /**
+   * Runs a child task and returns its result.
+   *
+   * If the child returns no result, this method returns the text that the child wrote. Throws `TaskFailed` if the child
+   * fails or is cancelled.
+   *
+   * ```ts
+   * worker.task("headline", async (task) => {
+   *   const title = await task.call("shout", task.text);
+   *   return `# ${title}`;
+   * });
+   * ```
+   */
   call: {
     <In extends Schema, Out extends Schema>(
       target: TaskType<In, Out>,
@@ -169,7 +273,20 @@ export interface WorkerTask<Input = Json> {
     ): Promise<Parsed<Out>>;
     <Output = Json>(target: Target, input?: unknown, options?: CallOptions): Promise<Output>;
   };
-  /** Runs a child for each input, `limit` at a time, and yields their results or errors as they end. */
+  /**
+   * Runs one child task for each input, and yields each result or error as soon as that child ends. At most `limit`
+   * children run at the same time.
+   *
+   * ```ts
+   * worker.task("shout-all", async (task) => {
+   *   const entries = [];
+   *   for await (const { input, output } of task.map("shout", task.text.split(" "), { limit: 5 })) {
+   *     entries.push([input, output]);
+   *   }
+   *   return Object.fromEntries(entries);
+   * });
+   * ```
+   */
   map: {
     <In extends Schema, Out extends Schema>(
       target: TaskType<In, Out>,
@@ -182,7 +299,10 @@ export interface WorkerTask<Input = Json> {
       options?: MapOptions,
     ): AsyncGenerator<MapResult<Item, Output>, void>;
   };
-  /** Starts a child as `call` does, and returns its id at once. It goes on after this task has completed. */
+  /**
+   * Starts a child task in the background, and returns its id without waiting for the result. The child keeps running
+   * after this task completes.
+   */
   start: {
     <In extends Schema, Out extends Schema>(
       target: TaskType<In, Out>,
@@ -191,7 +311,23 @@ export interface WorkerTask<Input = Json> {
     ): Promise<string>;
     (target: Target, input?: unknown, options?: CallOptions): Promise<string>;
   };
-  /** Registers a task that the server submits when this one ends, even while parked. Several run in reverse order. */
+  /**
+   * Registers a cleanup task, which Muster submits when this task ends.
+   *
+   * The cleanup runs even if this task is cancelled while it is parked. Multiple cleanups run in reverse order of
+   * registration. The cleanup handler can read this task's result or error from `task.outcome`.
+   *
+   * ```ts
+   * worker.task("book", async (task) => {
+   *   await task.defer("release-seat", { seat: "12A" });
+   *   return task.approve("Book seat 12A?");
+   * });
+   *
+   * worker.task("release-seat", (task) => {
+   *   console.log("Releasing", task.input.seat, "after the task", task.outcome?.status);
+   * });
+   * ```
+   */
   defer: {
     <In extends Schema, Out extends Schema>(
       target: TaskType<In, Out>,
@@ -200,7 +336,12 @@ export interface WorkerTask<Input = Json> {
     ): Promise<Cleanup>;
     (capability: string, input?: unknown, options?: DeferOptions): Promise<Cleanup>;
   };
-  /** Adds a turn with this instruction to the conversation of this task or its root. */
+  /**
+   * Adds a turn to a conversation. The end user sees the answer, but not the instruction.
+   *
+   * By default, the turn goes to the conversation of this task or of its root task. Pass `conversation` to choose a
+   * different conversation.
+   */
   post: {
     <In extends Schema, Out extends Schema>(
       input: Accepted<In>,
@@ -208,9 +349,15 @@ export interface WorkerTask<Input = Json> {
     ): Promise<void>;
     (instruction: unknown, options?: PostOptions & { target?: string }): Promise<void>;
   };
-  /** Sets the title of the conversation of this task or its root. It is trimmed, and cut to 200 characters. */
+  /**
+   * Sets the title of the conversation that this task or its root task belongs to. Surrounding whitespace is removed,
+   * and the title is truncated to 200 characters.
+   */
   setTitle: (title: string) => Promise<void>;
-  /** Declares a schedule for this task's end user, in its conversation. With `conversation: null`, runs are plain tasks. */
+  /**
+   * Creates or replaces a schedule for this task's end user. By default, each run adds a turn to this task's
+   * conversation. Pass `conversation: null` to create standalone tasks instead.
+   */
   schedule: {
     <In extends Schema, Out extends Schema>(
       name: string,
@@ -220,20 +367,36 @@ export interface WorkerTask<Input = Json> {
     ): Promise<ScheduleView>;
     (name: string, target: string, input: unknown, terms: ScheduleTerms): Promise<ScheduleView>;
   };
-  /** The schedules of this task's end user, sorted by name. */
+  /** Returns the schedules of this task's end user, sorted by name. */
   schedules: () => Promise<ScheduleView[]>;
-  /** Deletes a schedule of this task's end user. Returns whether there was one. */
+  /** Deletes a schedule of this task's end user, and returns whether the schedule existed. */
   deleteSchedule: (name: string) => Promise<boolean>;
-  /** Waits for the first of several branches, and withdraws the questions, children and sleeps of the others. */
+  /**
+   * Runs several branches concurrently, and returns the name and result of the first branch to finish. Muster cancels
+   * the questions, child tasks and sleeps of the losing branches.
+   */
   race: <Branches extends Record<string, () => unknown>>(
     branches: Branches,
     options?: { id?: string },
   ) => Promise<
     { [Name in keyof Branches]: { name: Name; value: Stored<Awaited<ReturnType<Branches[Name]>>> } }[keyof Branches]
   >;
-  /** Waits for so many milliseconds. A long sleep holds no worker. */
+  /**
+   * Pauses the task for `ms` milliseconds. During a long sleep, the task is parked and does not occupy a worker.
+   *
+   * ```ts
+   * worker.task("remind", async (task) => {
+   *   await task.sleep(3 * 24 * 60 * 60 * 1000);
+   *   return `Reminder: ${task.text}`;
+   * });
+   * ```
+   */
   sleep: (ms: number) => Promise<void>;
-  /** The next event of this name, whenever it came. After `timeoutMs` it is `default`, or else throws `TimedOut`. */
+  /**
+   * Waits for the next event with this name, and returns it. Events that arrived before this call are also delivered.
+   *
+   * If `timeoutMs` expires, the method returns `default`. If you did not pass `default`, it throws `TimedOut`.
+   */
   receive: {
     <Body = Json, Default = null>(
       name: string,
@@ -241,33 +404,88 @@ export interface WorkerTask<Input = Json> {
     ): Promise<TaskEvent<Body> | Default>;
     <Body = Json>(name: string, options?: { timeoutMs?: number }): Promise<TaskEvent<Body>>;
   };
-  /** A secret URL. Each POST to it becomes an event of this name. */
+  /** Returns a secret callback URL. Each POST request to the URL sends this task an event with the given name. */
   url: (name: string) => Promise<string>;
-  /** Steering messages as they come, or with `wait: false` only those that have come. */
+  /**
+   * Yields steering messages, which users send while the task is running. With `wait: false`, the iteration ends after
+   * the messages that have already arrived.
+   */
   messages: (options?: { wait?: boolean }) => AsyncGenerator<string, void>;
-  /** Finds the agents with this capability. It is a step, so a replay gets the same agents. */
+  /**
+   * Returns the agents that have this capability and match the filters. The search is recorded as a step, so a replay
+   * returns the same list.
+   *
+   * ```ts
+   * worker.task("find-writers", async (task) => {
+   *   const writers = await task.discover("write", { online: true, maxPrice: "5" });
+   *   return writers.map((writer) => writer.name);
+   * });
+   * ```
+   */
   discover: (capability: string, filters?: DiscoverOptions) => Promise<DiscoveredAgent[]>;
-  /** Sends an agent a message exactly once, and returns its id. A string is sent as `{text}`. */
+  /**
+   * Sends a message to an agent exactly once, and returns the message id. A string payload is sent as
+   * `{"text": payload}`.
+   *
+   * ```ts
+   * worker.task("thank", async (task) => {
+   *   await task.send(task.input.agentId, "note", "Thank you!");
+   * });
+   * ```
+   */
   send: (agent: AgentTarget, type: string, payload?: unknown) => Promise<string>;
-  /** Publishes to a channel of the app that this agent is bound to. A crash can repeat it, unless the channel has history. */
+  /**
+   * Publishes data to a realtime channel. The worker's agent must be bound to the app that owns the channel.
+   *
+   * If the channel does not store history, a worker crash can cause the data to be published twice.
+   */
   publish: (channel: string, data: unknown) => Promise<void>;
-  /** Agrees on a price of at most `limit`, or throws `NoDeal`. Give the deal to `call` as its target. */
+  /**
+   * Negotiates a price with an agent, and returns the signed deal. Throws `NoDeal` if no agreement is reached.
+   *
+   * The negotiation starts at `offer`, and the agreed price never exceeds `limit`. By default, `limit` equals `offer`.
+   * To hire the agent, pass the deal to `call`.
+   *
+   * ```ts
+   * worker.task("hire-writer", async (task) => {
+   *   const [writer] = await task.discover("write", { online: true });
+   *   const deal = await task.negotiate(writer, { offer: "2", limit: "3" });
+   *   return task.call(deal, task.text);
+   * });
+   * ```
+   */
   negotiate: (agent: AgentTarget, options: NegotiateOptions) => Promise<Deal>;
-  /** Puts a question to a team, by its name or id. Returns the winning option, or null on a tie or without ballots. */
+  /**
+   * Asks a team to vote, and returns the option with the most votes. Returns null if there is a tie or nobody votes.
+   *
+   * `team` is the name or id of the team. The vote ends when all members have voted or the timeout expires. The default
+   * timeout is one day.
+   */
   vote: <const Option extends string>(
     team: string,
     question: string,
     options: readonly Option[],
     settings?: VoteOptions,
   ) => Promise<Option | null>;
-  /** Takes an amount out of the client's `up_to`, exactly once. Throws `Fatal` if less than that is left. */
+  /**
+   * Charges the task's client, and pays the amount to this agent. A replay does not charge again.
+   *
+   * The client sets the maximum total with the `up_to` option. Throws `Fatal` if the charge would exceed that maximum.
+   *
+   * ```ts
+   * worker.task("count-words", async (task) => {
+   *   await task.charge("0.10");
+   *   return task.text.split(" ").length;
+   * });
+   * ```
+   */
   charge: (amount: Amount) => Promise<void>;
 }
 
 function checkedPart(given: unknown): Part {
   const part = checkedJson("a part", given);
   if (!isFields(part) || typeof part.type !== "string" || part.type === "step") {
-    throw new Fatal("a part is an object with a type other than 'step', which task.step() writes");
+    throw new Fatal("a part must be an object with a `type`. The type 'step' is reserved for task.step()");
   }
   if (part.type === "text" || part.type === "reasoning") part.text = checkedString("a text", part.text ?? "");
   part.arguments &&= asText(part.arguments);

@@ -12,13 +12,19 @@ import { bargain, ON_OFFER_FOR } from "./triggers.js";
 
 const BARGAINING_SLOTS = 10;
 
-/** How a worker runs the handler of a capability, and on which terms. */
+/** The options of `worker.task`, including the pricing options. */
 export interface CapabilityOptions extends HandlerOptions {
-  /** In the marketplace: the handler takes only tasks that have this amount in escrow, or an agreement. */
+  /**
+   * In the marketplace: the price of each task. The handler accepts a task only if it has this amount in escrow or has
+   * a negotiated agreement.
+   */
   price?: Amount | undefined;
-  /** In the marketplace: the worker negotiates from `price` down to this amount. It needs a signing key. */
+  /**
+   * In the marketplace: the lowest price to agree to. The worker negotiates automatically, starting from `price`. This
+   * option requires a signing key.
+   */
   floor?: Amount | undefined;
-  /** In the marketplace: whether handoffs for this capability are accepted, and run as ordinary tasks. */
+  /** In the marketplace: if true, the worker accepts handoffs for this capability and runs them as ordinary tasks. */
   handoffs?: boolean | undefined;
 }
 
@@ -40,7 +46,7 @@ export function withTerms(plain: Registration, options: CapabilityOptions): Regi
   const price = toMicros(options.price ?? 0, "`price`");
   const floor = options.floor === undefined ? undefined : toMicros(options.floor, "`floor`");
   if (floor !== undefined && (price === 0n || floor > price))
-    throw new RangeError("`floor` needs a positive `price` that is at least as high");
+    throw new RangeError("`floor` requires a positive `price`, and must not be higher than that price");
   if (price === 0n) return [options.handoffs ? { ...plain, terms: { handoffs: true } } : plain];
   const handler: Handler = (task) => {
     requirePrice(attemptOf(task), price);
@@ -71,7 +77,8 @@ export async function declareHandlers(api: Api, registrations: Registration[]): 
   const [ignored] = [...handlers].find(([name, terms]) => terms && !agent.handlers?.[name]) ?? [];
   if (ignored === undefined) return agent.id;
   throw new MusterError(
-    `${api.url} is too old for the handler '${ignored}': upgrade the server to use prices, handoffs and worker.on().`,
+    `the server at ${api.url} is too old for the handler '${ignored}': upgrade the server to use \`price\`, \`floor\`, ` +
+      "`handoffs` or `worker.on`.",
     "server_too_old",
   );
 }

@@ -50,7 +50,10 @@ export function sendByRest(api: Api, action: Action, payload: Fields): Promise<u
 /** Names the step whose record the server has refused. */
 export function refusalOf(error: Error, record: StepRecord | undefined): Error {
   if (!(error instanceof MusterError) || !record?.name) return error;
-  const hint = error.code === "payload_too_large" ? " A result may have limits.step_result_bytes_max." : "";
+  const hint =
+    error.code === "payload_too_large"
+      ? " The setting limits.step_result_bytes_max limits the size of a step result. Store large data as a file."
+      : "";
   return new MusterError(`step '${record.name}' cannot be stored: ${error.message}${hint}`, error.code, {
     step: record.name,
   });

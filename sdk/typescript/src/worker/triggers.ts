@@ -16,11 +16,14 @@ export const ON_OFFER_FOR = "on:offer:";
 /** The input of a handler for `"offer"`. Amounts are decimal strings. */
 export interface OfferInput {
   negotiation_id: string;
-  /** The offer's position among those of both sides, from 1. */
+  /** The number of this offer in the negotiation, starting at 1. The offers of both parties are counted. */
   round: number;
-  /** What the buyer has offered. */
+  /** The amount that the buyer offered. */
   amount: string;
-  /** What accepting would sign: the mean of this offer and your latest, or `amount` if you have made none. */
+  /**
+   * The price that applies if you accept. It is the average of this offer and your latest offer. If you have not made
+   * an offer yet, it equals `amount`.
+   */
   price: string;
   terms: Fields;
 }

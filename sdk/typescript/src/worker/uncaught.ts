@@ -20,7 +20,7 @@ function contain(error: unknown): boolean {
   if (isInterruption(error)) return true;
   const { attempt, scope, generation } = place;
   if (attempt.hasEnded || scope.isAborted || scope.generation !== generation)
-    warn(`task ${attempt.task.id}: work that the handler had left running threw ${inspect(error)}`);
+    warn(`task ${attempt.task.id}: background work that the handler did not await threw ${inspect(error)}`);
   else abortWith(attempt, error instanceof Error ? error : new Error(inspect(error)), "lost");
   return true;
 }

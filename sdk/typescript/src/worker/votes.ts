@@ -24,15 +24,16 @@ export interface VoteInput {
 
 /** The options of `task.vote`. */
 export interface VoteOptions {
-  /** How long the vote stays open if some members do not vote. Default: a day. */
+  /** How long the vote stays open if some members do not vote. The default is one day. */
   timeoutMs?: number | undefined;
 }
 
 async function teamId(api: Api, team: string): Promise<string> {
   if (isId(team)) return team;
   const [first, second] = (await api.list<Team>("/api/v1/teams")).filter(({ name }) => name === team);
-  if (!first) throw new Fatal(`this agent is not in a team named '${team}'`);
-  if (second) throw new Fatal(`this agent is in several teams named '${team}', so give the id of one`);
+  if (!first)
+    throw new Fatal(`this agent is not in a team named '${team}': check the name, or add the agent to the team`);
+  if (second) throw new Fatal(`this agent is in several teams named '${team}': pass the team's id`);
   return first.id;
 }
 
@@ -67,7 +68,10 @@ export async function castBallot(attempt: Attempt, option: unknown): Promise<voi
   const { team_id, vote_id, options } = attempt.task.input as VoteInput;
   if (option === undefined || option === null) return;
   if (!options.includes(option as string))
-    throw new Fatal(`the handler returned ${printable(option)}, which is not one of the options ${printable(options)}`);
+    throw new Fatal(
+      `the vote handler returned ${printable(option)}, which is not one of the options ${printable(options)}. ` +
+        "Return an option, or null to abstain",
+    );
   await requestStep(attempt, { name: "cast the ballot", about: option }, async () => {
     try {
       await attempt.api.request("POST", `${pathOf("teams", team_id)}/votes/${vote_id}/ballot`, { option });

@@ -55,7 +55,7 @@ export async function waitUntil(
 }
 
 export function sleep(attempt: Attempt, given: number): Promise<void> {
-  if (!Number.isFinite(given)) throw new Fatal("sleep takes a number of milliseconds");
+  if (!Number.isFinite(given)) throw new Fatal("the duration of task.sleep() must be a finite number of milliseconds");
   const ms = Math.max(0, Math.round(given));
   // A sleep's key leaves out its duration, which is often computed from the clock.
   return attempt.operation(
@@ -67,7 +67,10 @@ export function sleep(attempt: Attempt, given: number): Promise<void> {
         until = timerStart(attempt, scope) + ms;
         // In a race a sleep is a timeout, which need not end.
         if (!(await makeTime(attempt, ms)) && !scope.path.some(({ operation }) => operation.kind === "race"))
-          throw new Fatal(`a sleep of ${ms} ms would end after the deadline that the task's caller has set`);
+          throw new Fatal(
+            `a sleep of ${ms} ms would end after the deadline of the task: shorten the sleep, or submit the task ` +
+              "with a larger deadline_ms",
+          );
         await attempt.begin(scope, { state: { until } });
       } else if (record) {
         await makeTimeAgain(attempt, record);

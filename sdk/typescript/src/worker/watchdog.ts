@@ -81,8 +81,11 @@ export class Watchdog {
     const [problem] = (await once(watchdog.#thread, "message").catch((error) => [String(error)])) as [string];
     if (!problem) return watchdog;
     await watchdog.close();
-    const advice = "choose another probePort or MUSTER_PROBE_PORT";
-    throw new MusterError(`The probe cannot listen on port ${probe.port} (${problem}): ${advice}.`, "invalid_setting");
+    const advice = "set probePort or MUSTER_PROBE_PORT to a free port";
+    throw new MusterError(
+      `The health probe cannot listen on port ${probe.port} (${problem}): ${advice}.`,
+      "invalid_setting",
+    );
   }
 
   private constructor(api: Api, probe: ProbeAddress | undefined) {
@@ -92,7 +95,9 @@ export class Watchdog {
       [this.#beatBeforeAt, this.#beatAt] = [this.#beatAt, performance.now()];
       this.renewKey(api);
     }, CHECK_MS / 2);
-    this.#thread.on("error", (error) => console.warn("a handler that blocks may lose its claim:", error));
+    this.#thread.on("error", (error) =>
+      console.warn("the watchdog thread failed, so a handler that blocks the event loop may lose its task:", error),
+    );
   }
 
   /** Whether the event loop has just been blocked for so long that the messages which it reads now may be outdated. */

@@ -45,11 +45,14 @@ export const CHECKING = "MUSTER_CHECKING";
 const HANDLER_OPTIONS = ["slots", "version", "continues", "timeoutMs", "sticky", ...SCHEMA_OPTIONS];
 const CAPABILITY_OPTIONS = [...HANDLER_OPTIONS, "price", "floor", "handoffs"];
 
-/** Options without schemas. It keeps the compiler from choosing the untyped overload for a typed handler. */
+/**
+ * Marks options that have no schemas. This type prevents the compiler from choosing the untyped overload for a typed
+ * handler.
+ */
 type NoSchemas = { input?: undefined; output?: undefined };
 type AnyHandler = (task: Json, input?: Json) => unknown;
 type Arguments<Options> = [AnyHandler] | [Options & TaskSchemas, AnyHandler];
-/** A handler whose result is a decision. */
+/** A handler that returns a decision, such as a vote or a response to an offer. */
 type Deciding<Input, Decision> = (task: WorkerTask<Input>) => Decision | null | void | Promise<Decision | null | void>;
 
 function registrationOf(
@@ -60,10 +63,10 @@ function registrationOf(
   const [capability, shared] = resolve(target);
   const { slots = 10, version = 0, continues = [], timeoutMs = 1, sticky = false } = options;
   if (typeof handler !== "function")
-    throw new TypeError('give a capability and its handler, as in worker.task("support", handler)');
+    throw new TypeError('pass a capability and its handler, as in worker.task("support", handler)');
   if (!Number.isInteger(slots) || slots < 1) throw new RangeError("slots must be a positive integer");
   if (![version, ...continues].every((number) => Number.isInteger(number) && number >= 0))
-    throw new RangeError("versions must be integers from 0");
+    throw new RangeError("`version` and the items of `continues` must be non-negative integers");
   if (!(timeoutMs > 0)) throw new RangeError("timeoutMs must be positive");
   if (typeof sticky !== "boolean" && !(sticky >= 0 && sticky <= STICKY_MS_MAX))
     throw new RangeError("sticky must be a boolean, or a number of milliseconds up to an hour");
@@ -78,7 +81,7 @@ function registrationOf(
   };
 }
 
-/** Takes tasks from Muster, and runs their handlers. */
+/** Claims tasks from Muster and runs their handlers. */
 export class Worker {
   readonly #options: WorkerOptions;
   readonly #registrations = new Map<string, Registration>();
@@ -86,15 +89,27 @@ export class Worker {
   readonly #stopped = new Notifier();
   #stops = 0;
 
-  /** The default key is `MUSTER_KEY`, from the environment or ./.env. */
+  /** By default, the worker reads `MUSTER_URL` and `MUSTER_KEY` from the environment or from `./.env`. */
   constructor(options: WorkerOptions = {}) {
     this.#options = options;
   }
 
-  /** Adds the handler of a capability, which runs up to `slots` tasks at once: 10 by default. */
+  /**
+   * Registers the handler of a capability. The worker runs up to `slots` tasks of this capability at the same time (10
+   * by default).
+   *
+   * ```ts
+   * worker.task("shout", { slots: 5 }, async (task) => {
+   *   await task.write(task.text.toUpperCase());
+   * });
+   * ```
+   */
   task<Input = Json>(capability: string, handler: Handler<Input>): this;
   task<Input = Json>(capability: string, options: CapabilityOptions & NoSchemas, handler: Handler<Input>): this;
-  /** With schemas, the handler also gets its input. One that does not fit fails the task without another try. */
+  /**
+   * If you pass schemas, the handler receives the parsed input as its second argument. A task with an invalid input
+   * fails without retrying.
+   */
   task<In extends Schema = AnySchema, Out extends Schema = AnySchema>(
     capability: string,
     options: CapabilityOptions & TaskSchemas<In, Out>,
@@ -113,13 +128,28 @@ export class Worker {
     return this.add(withTerms(registration, options));
   }
 
-  /** Votes in this agent's teams. `task.text` is the question. Return one of `task.options`, or nothing to abstain. */
+  /**
+   * With the type "vote", registers the handler for team votes. `task.text` contains the question. Return one of
+   * `task.options`, or return nothing to abstain.
+   */
   on(type: "vote", handler: Deciding<VoteInput, string>): this;
   on(type: "vote", options: HandlerOptions, handler: Deciding<VoteInput, string>): this;
-  /** Answers buyers' offers. Return `true` to accept `task.input.price`, an amount to counter, or `false` to reject. */
+  /**
+   * With the type "offer", registers the handler for price offers. Return `true` to accept `task.input.price`, `false`
+   * to reject the offer, or an amount to make a counter-offer.
+   */
   on(type: "offer", handler: Deciding<OfferInput, boolean | Amount>): this;
   on(type: "offer", options: HandlerOptions, handler: Deciding<OfferInput, boolean | Amount>): this;
-  /** Runs each message of this type as a task whose input is the payload. Its end acknowledges or rejects the message. */
+  /**
+   * With a message type, registers the handler for those messages. Each message runs as a task, with the payload in
+   * `task.input`. The message is acknowledged if the task completes, and rejected if the task fails.
+   *
+   * ```ts
+   * worker.on("note", (task) => {
+   *   console.log("Received:", task.text);
+   * });
+   * ```
+   */
   on<Input = Json>(type: string, handler: Handler<Input>): this;
   on<Input = Json>(type: string, options: HandlerOptions & NoSchemas, handler: Handler<Input>): this;
   on<In extends Schema>(
@@ -130,12 +160,15 @@ export class Worker {
   on(type: string, ...rest: Arguments<HandlerOptions>): this {
     const [options, handler] = rest.length === 1 ? [{}, ...rest] : rest;
     if (typeof type !== "string" || !type || typeof handler !== "function")
-      throw new TypeError('give a message type and its handler, as in worker.on("note", handler)');
+      throw new TypeError('pass a message type and its handler, as in worker.on("note", handler)');
     warnOfUnknown("a handler for messages, offers or votes", options, HANDLER_OPTIONS);
     return this.add([asTrigger(registrationOf(`on:${type}`, options, handler))]);
   }
 
-  /** Wraps every run of a handler and every try of a step, but not replayed steps. The first middleware is outermost. */
+  /**
+   * Registers a function that wraps every run of a handler and every try of a step. Middleware is not called for steps
+   * whose results are replayed. The first middleware that you register is the outermost.
+   */
   middleware(middleware: Middleware): this {
     if (typeof middleware !== "function")
       throw new TypeError("a middleware must be a function, as in worker.middleware((call, next) => next())");
@@ -146,13 +179,17 @@ export class Worker {
   /** @internal */
   add(registrations: Registration[]): this {
     const taken = registrations.find(({ capability }) => this.#registrations.has(capability));
-    if (taken) throw new TypeError(`"${taken.capability}" has a handler already`);
+    if (taken)
+      throw new TypeError(`"${taken.capability}" already has a handler: register only one handler for each name`);
     for (const registration of registrations)
       this.#registrations.set(registration.capability, { ...registration, middleware: this.#middleware });
     return this;
   }
 
-  /** Serves until SIGTERM or Ctrl-C. Ends the program if Muster refuses it. Within a larger program, use `serve`. */
+  /**
+   * Runs the worker until the process receives SIGTERM or Ctrl-C. Exits the process if the server rejects the worker.
+   * To run a worker inside a larger program, use `serve` instead.
+   */
   async run(): Promise<void> {
     let wasSignalled = false;
     const onSignal = (): void => {
@@ -173,14 +210,20 @@ export class Worker {
     if (wasSignalled) setTimeout(() => process.exit(), RELEASE_MS).unref();
   }
 
-  /** Serves until `stop` is called. It handles no signals, and throws if Muster refuses it. */
+  /**
+   * Runs the worker until `stop` is called. This method does not install signal handlers. It throws an error if the
+   * server rejects the worker.
+   */
   serve(): Promise<void> {
     return this.#serve(() => {});
   }
 
   /**
-   * Takes no more tasks, and hands each task over before its next step. Handlers that are still running after
-   * `drainTimeoutMs` or a second call are interrupted, and get five seconds to clean up.
+   * Starts a graceful shutdown.
+   *
+   * The worker stops claiming tasks, and returns each running task to the queue before its next step. When
+   * `drainTimeoutMs` expires or you call `stop` again, the remaining handlers are interrupted. They then have five
+   * seconds to clean up.
    */
   stop(): void {
     this.#stops += 1;
@@ -208,7 +251,8 @@ export class Worker {
   }
 
   async #serve(say: (text: string) => void): Promise<void> {
-    if (process.env[CHECKING]) throw new MusterError("No worker may run under `muster-agents check`.", "checking");
+    if (process.env[CHECKING])
+      throw new MusterError("A worker cannot be started during `muster-agents check`.", "checking");
     const api = new Api(this.#options, "MUSTER_KEY");
     const signer = new Signer(api, this.#options.signingKey);
     const { name, drainMs, probe } = this.settings();
@@ -250,7 +294,7 @@ export class Worker {
     } catch (error) {
       if (!(error instanceof MusterError && ["not_found", "forbidden"].includes(error.code))) throw error;
       throw new Unauthorized(
-        "Set MUSTER_KEY to an agent's key with all scopes, such as the one from `muster init`.",
+        "Set MUSTER_KEY to an agent key that has all scopes, such as the key that `muster init` creates.",
         error.code,
       );
     }

@@ -219,7 +219,8 @@ class Attempt:
             raise asyncio.CancelledError
         if node_output.get():
             raise Fatal(
-                "a graph's node may write, but not use the task's operations: use @task or interrupt()"
+                "a graph node can write output, but cannot call other task operations: use LangGraph's "
+                "@task or interrupt() instead"
             )
         return self.replay.nearest_open(own.scope if own else None)
 
@@ -353,7 +354,9 @@ class Attempt:
     async def replay_output(self, scope: Scope, record: Record) -> None:
         """For an operation that an earlier attempt or task has finished: writes its output if this stream lacks it."""
         if state_of(record).get("output_omitted") and not record["attempt"]:
-            message = "task %s: step %r wrote too much to be kept, so this retry lacks its output"
+            message = (
+                "task %s: step %r wrote too much output to store, so that output is missing from this retry"
+            )
             log.warning(message, self.task["id"], record["name"])
         if self.replay.restore_output(scope, record):
             await self.commit(scope, lambda: [scope.key])
@@ -366,8 +369,10 @@ class Attempt:
 
     def report_left_behind(self, scope: Scope) -> None:
         if names := [repr(record["name"] or record["key"]) for record in self.replay.leave_behind(scope)]:
-            advice = "If a step was renamed, give it its former name, or it runs again."
-            message = "task %s: the replay did not reach the recorded %s. %s"
+            advice = (
+                "If you renamed a step, set `formerly` to its former name. Otherwise the step runs again."
+            )
+            message = "task %s: the replay did not reach the recorded operations %s. %s"
             log.warning(message, self.task["id"], ", ".join(names[:10]), advice)
             self.replay.save()
 

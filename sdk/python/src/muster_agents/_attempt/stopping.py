@@ -13,7 +13,10 @@ from .._shared.threads import in_thread
 T = TypeVar("T")
 
 StopReason = Literal["parked", "cancelled", "timed_out", "deadline", "shutdown", "lost"]
-"""Why a handler is being interrupted. With `lost`, its claim has ended for any other reason."""
+"""The reason why a handler is being interrupted.
+
+`lost` means that the worker lost its claim on the task for a reason that no other value covers.
+"""
 
 # How long an interrupted handler keeps its slot and its process for its `finally` blocks.
 UNWIND_SECONDS = 5

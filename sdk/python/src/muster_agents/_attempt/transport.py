@@ -36,5 +36,12 @@ def refusal_of(error: MusterError, records: list[Record]) -> MusterError:
     """Names the step whose record the server has refused."""
     if not records or not (name := records[-1]["name"]):
         return error
-    hint = " A result may have limits.step_result_bytes_max." if error.code == "payload_too_large" else ""
+    hint = (
+        (
+            " The setting limits.step_result_bytes_max limits the size of a step result. Store large data as "
+            "a file."
+        )
+        if error.code == "payload_too_large"
+        else ""
+    )
     return MusterError(f"step {name!r} cannot be stored: {error}{hint}", error.code, {"step": name})

@@ -31,7 +31,10 @@ class ReadOnlyApi(Api):
         if path.startswith("/api/v1/files/") and path.endswith("/url"):
             return await super().request(method, path, body, **query)
         if method != "GET":
-            raise MusterError("a check changes nothing on the server", "read_only")
+            raise MusterError(
+                "this request was blocked, because `muster-agents check` must not change data on the server",
+                "read_only",
+            )
         # A steering message that has no record would lead the handler beyond its records.
         return [] if query.get("steering") else await super().request(method, path, **query)
 

@@ -13,7 +13,7 @@ from .attempt import CheckAttempt, has_function
 Verdict = Literal["ok", "diverges", "unchecked", "unserved", "resumed"]
 
 _NEW_VERSION = "Undo the change, or declare a new version and keep old workers until these tasks have ended."
-_BY_HAND = "Compare the old and the new code from there on."
+_BY_HAND = "Compare the old and the new code manually from that point on."
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class Finding:
 
 
 OK = Finding("ok")
-RESUMED = Finding("resumed", "resumed", None, "The task went on during the check.", "Run the check again.")
+RESUMED = Finding("resumed", "resumed", None, "The task resumed during the check.", "Run the check again.")
 
 
 def unserved(capability: str, version: int | None, has_capability: bool) -> Finding:
@@ -39,7 +39,7 @@ def unserved(capability: str, version: int | None, has_capability: bool) -> Find
 
 
 def unreadable(error: BaseException) -> Finding:
-    advice = "Run the check again, with the key of the worker that has parked the task."
+    advice = "Run the check again with the agent key of the worker that parked the task."
     return Finding("unchecked", "unreadable", None, f"A request failed: {error}", advice)
 
 
@@ -52,7 +52,7 @@ def judge(attempt: CheckAttempt, streamed: list[Part]) -> Finding:
         return _judge_error(attempt, error, unreached)
     if unreached and not attempt.has_stopped:
         problem = f"The handler did not reach {_recorded(unreached[0])} in time."
-        advice = "Move slow work into a step, or raise the check's timeout."
+        advice = "Move slow work into a step, or increase the timeout of the check."
         return Finding("unchecked", "timeout", unreached[0]["name"], problem, advice)
     steps = [scope for scope in attempt.stops if has_function(scope) and scope.is_restored]
     failed = [scope for scope in steps if attempt.stored[scope.key]["status"] not in ("running", "waiting")]
@@ -63,13 +63,19 @@ def judge(attempt: CheckAttempt, streamed: list[Part]) -> Finding:
     if error := _error_at_end(attempt):
         return _judge_error(attempt, error, unreached)
     if not _has_same_text(attempt, text_of(streamed)):
-        problem = "The handler writes other text than was streamed, so readers would get a mix of both."
+        problem = (
+            "The handler writes text that differs from the text already streamed, so clients would "
+            "receive a mix of both."
+        )
         advice = f"If the text varies from run to run, write it in a step. Otherwise: {_NEW_VERSION}"
         return Finding("diverges", "output_differs", None, problem, advice)
     hiding = failed if unreached else [scope for scope in steps if attempt.replay.records.inside(scope.key)]
     if hiding:
         outer = hiding[0].path[1].operation
-        problem = f"Not checked past the {_named(outer.kind, outer.label)}, whose code would have to run."
+        problem = (
+            f"Not checked past the {_named(outer.kind, outer.label)}, because the check would have to run "
+            "its code."
+        )
         return Finding("unchecked", "unfinished_step", outer.label, problem, _BY_HAND)
     return OK
 
@@ -85,7 +91,7 @@ def _recorded(record: Record) -> str:
 
 def _judge_error(attempt: CheckAttempt, error: BaseException, unreached: list[Record]) -> Finding:
     if isinstance(error, ReplayDiverged):
-        problem = f"It would fail with replay_diverged: {error}."
+        problem = f"The task would fail with replay_diverged: {error}."
         step = attempt.diverged.label if attempt.diverged else None
         return Finding("diverges", "replay_diverged", step, problem, _NEW_VERSION)
     if isinstance(error, NotFound | Unauthorized | Conflict | Unavailable):
@@ -97,7 +103,7 @@ def _judge_error(attempt: CheckAttempt, error: BaseException, unreached: list[Re
     is_new = unreached or attempt.stops or isinstance(error, Fatal)
     if is_new and not isinstance(error, Retry):
         return Finding("diverges", "raises", step, problem, _NEW_VERSION)
-    return Finding("unchecked", "raises", step, problem, "See whether the old code raises it too.")
+    return Finding("unchecked", "raises", step, problem, "Check whether the old code raises the same error.")
 
 
 def _judge_passed(attempt: CheckAttempt, record: Record) -> Finding:
@@ -107,19 +113,21 @@ def _judge_passed(attempt: CheckAttempt, record: Record) -> Finding:
         return Finding("diverges", "ends_early", step, f"The handler ends before {recorded}.", _NEW_VERSION)
     new = next((outer for scope in attempt.stops for outer in scope.path[1:] if not outer.is_restored), None)
     if not new:
-        return Finding("diverges", "left_behind", step, f"The handler passes over {recorded}.", _NEW_VERSION)
+        return Finding("diverges", "left_behind", step, f"The handler skips {recorded}.", _NEW_VERSION)
     kind, name = new.operation.kind, new.operation.label
-    problem = f"The handler comes to a new {_named(kind, name)} before {recorded}"
+    problem = f"The handler reaches a new {_named(kind, name)} before {recorded}"
     if kind == "step":
         advice = (
-            "If the step was renamed, it would run again: give it its former name with `formerly`. "
-            f"If it was added, check again with `--added {name}`."
+            "If you renamed the step, set `formerly` to its former name so that it does not run again. If "
+            f"you added the step, check again with `--added {name}`."
         )
         return Finding("diverges", "new_step", step, f"{problem}.", advice)
     if _error_at_end(attempt):
         problem += ", and would fail with replay_diverged."
         return Finding("diverges", "replay_diverged", step, problem, _NEW_VERSION)
-    return Finding("diverges", "left_behind", step, f"{problem}, which may be repeated.", _NEW_VERSION)
+    return Finding(
+        "diverges", "left_behind", step, f"{problem}, so the recorded operation may run again.", _NEW_VERSION
+    )
 
 
 def _error_at_end(attempt: CheckAttempt) -> ReplayDiverged | None:

@@ -40,22 +40,28 @@ _AFTER_ALL_CHUNKS = str(2**53 - 1)
 
 
 class AsyncTaskHandle(Generic[Output]):
-    """`TaskHandle` for asyncio. `AsyncClient.submit` and `AsyncClient.task` give one."""
+    """The asyncio version of `TaskHandle`, returned by `AsyncClient.submit` and `AsyncClient.task`."""
 
     def __init__(self, api: Api, id: str, existed: bool = False, task_type: TaskType | None = None) -> None:
         """:meta private:"""
         self.id = id
         self.existed = existed
-        """Whether its submission had a `key` that Muster knew, and so made no new task."""
+        """True if a task with the same idempotency `key` already existed.
+
+        In that case, the handle refers to the existing task.
+        """
         self._api = api
         self._path = path_of("tasks", id)
         self._task_type = task_type
 
     async def parts(self) -> AsyncGenerator[Part, None]:
-        """The parts as they come, each with its `seq`. Raises `TaskFailed` if the task does not complete.
+        """Yields the parts of the task's output as they arrive.
 
-        `{"type": "restart", "keep_seq": n}` takes back the parts after n, except `wait` and `answer`.
-        With `"restored": True` it takes back all parts, because the store was restored from a backup.
+        Each part has a sequence number, `seq`. Raises `TaskFailed` if the task fails or is cancelled.
+
+        If you receive a `restart` part, discard the earlier parts whose `seq` is greater than its `keep_seq`. Keep
+        any `wait` and `answer` parts. If the `restart` part has `restored` set, the server was restored from a
+        backup, and you must discard all earlier parts.
         """
         stored_seq = 0
         yielded_seq = 0
@@ -66,7 +72,10 @@ class AsyncTaskHandle(Generic[Output]):
             async for name, data in events:
                 if name == "stream.joined":
                     if data["truncated"]:
-                        raise NotFound("the task's stream has expired; read its result", "stream_expired")
+                        raise NotFound(
+                            "the task's stream has expired: call result() to get the task's result instead",
+                            "stream_expired",
+                        )
                     stored_seq = data["seq"]
                 elif name == "stream.restart" and "restored" in data:
                     if yielded_seq > 0:
@@ -98,7 +107,10 @@ class AsyncTaskHandle(Generic[Output]):
                     return
 
     async def text_stream(self) -> AsyncGenerator[str, None]:
-        """The answer's text as it comes. Raises `Restarted` if another worker takes some of it back."""
+        """Yields the text of the answer as it arrives.
+
+        Raises `Restarted` if another worker takes over the task and discards text that you already received.
+        """
         text_seq = 0
         async with aclosing(self.parts()) as parts:
             async for part in parts:
@@ -106,15 +118,25 @@ class AsyncTaskHandle(Generic[Output]):
                     text_seq = part["seq"]
                     yield part["text"]
                 elif part["type"] == "restart" and text_seq > part["keep_seq"]:
-                    raise Restarted("another worker took over; discard the text and read again", "restarted")
+                    raise Restarted(
+                        "another worker took over the task and restarted its output: discard the text "
+                        "received so far, and read the stream again",
+                        "restarted",
+                    )
 
     async def result(self, timeout: Duration | None = None) -> Output:
-        """Waits for what the handler returns. Raises `TaskFailed`, or `TimeoutError` while the task goes on."""
+        """Waits for the task to end, and returns the handler's result.
+
+        Raises `TaskFailed` if the task fails or is cancelled. Raises `TimeoutError` if `timeout` expires first. The
+        timeout does not cancel the task.
+        """
         if timeout is not None:
             try:
                 return await asyncio.wait_for(self.result(), milliseconds(timeout) / 1000)
             except asyncio.TimeoutError:
-                raise TimeoutError(f"task {self.id} has not ended yet") from None
+                raise TimeoutError(
+                    f"task {self.id} has not ended yet: call result() again to keep waiting"
+                ) from None
         async with aclosing(self._api.events(f"{self._path}/stream", _AFTER_ALL_CHUNKS)) as events:
             async for name, data in events:
                 if name == "stream.error":
@@ -124,11 +146,11 @@ class AsyncTaskHandle(Generic[Output]):
         return cast(Output, decode_output(self._task_type, data["result"]))
 
     async def get(self) -> Object:
-        """The task as it is now, in the form that the client's `tasks` lists."""
+        """Returns the current state of the task, in the same format as the items of `Client.tasks`."""
         return dict(await self._api.request("GET", self._path))
 
     async def questions(self) -> list[Object]:
-        """The questions that are open now, those of its children included."""
+        """Returns the unanswered questions of the task and its child tasks."""
         return cast(list[Object], (await self._api.turn(self.id))["questions"])
 
     async def answer(self, id: str, value: Any) -> None:
@@ -138,35 +160,52 @@ class AsyncTaskHandle(Generic[Output]):
         )
 
     async def send(self, text: str) -> None:
-        """Steers the task, or answers its first open `ask`."""
+        """Sends a steering message, which is additional user input for a running task.
+
+        If the task has unanswered `ask` questions, the text answers the first question instead.
+        """
         body = {"content": text, "idempotency_key": uuid.uuid4().hex}
         await self._api.request("POST", f"{self._path}/messages", body)
 
     async def notify(self, name: str, body: Any = None, *, key: str | None = None) -> None:
-        """Sends the task an event, which is kept until its handler receives it. With a `key` it is safe to repeat."""
+        """Sends an event to the task.
+
+        Muster stores the event until the handler receives it. Pass an idempotency `key` to make the call safe to
+        repeat.
+        """
         await self._api.request("POST", f"{self._path}/events", selection.event_request(name, body, key))
 
     async def cancel(self, *, descendants: bool = False) -> None:
-        """Cancels the task and its open children; with `descendants`, also all that completed ones left running."""
+        """Cancels the task and its unfinished child tasks.
+
+        Set `descendants` to also cancel background tasks that were started by children that have already completed.
+        """
         body = without_none(descendants=descendants or None, idempotency_key=uuid.uuid4().hex)
         await self._api.request("POST", f"{self._path}/cancel", body)
 
     async def retry(self, from_step: str | int | None = None) -> AsyncTaskHandle[Output]:
-        """Continues a failed or cancelled task as a new one. `from_step` is the first to run again, or "start"."""
+        """Retries a failed or cancelled task as a new task, which reuses the results of completed steps.
+
+        To repeat completed steps, set `from_step` to the first step that should run again. Pass "start" to repeat all
+        steps.
+        """
         body = without_none(**{"from": from_step}, idempotency_key=uuid.uuid4().hex)
         task = await self._api.request("POST", f"{self._path}/retry", body)
         return AsyncTaskHandle(self._api, task["id"], task_type=self._task_type)
 
     async def usage(self) -> Object:
-        """What it has used: `{own, tree, steps, budget}`, with decimal strings."""
+        """Returns the task's usage as `{own, tree, steps, budget}`. The amounts are decimal strings."""
         return dict(await self._api.request("GET", f"{path_of('tasks', self.id)}/usage"))
 
     async def set_budget(self, budget: Amounts) -> None:
-        """Gives some meters of its budget new totals."""
+        """Sets new budget limits for the given meters, such as `cost`. The limits of other meters do not change."""
         await self._api.request("PUT", f"{self._path}/budget", {"budget": to_json(dict(budget))})
 
     async def steps(self) -> list[Object]:
-        """Its steps, questions, calls and sleeps so far, without their results."""
+        """Returns the steps, questions, calls and sleeps that the task has recorded so far.
+
+        Their results are not included.
+        """
         return await self._api.items(f"{self._path}/steps")
 
 
@@ -182,7 +221,7 @@ def _is_answer_text(part: Part) -> bool:
 
 
 class AsyncConversation:
-    """`Conversation` for asyncio. `AsyncClient.conversation` gives one."""
+    """The asyncio version of `Conversation`, returned by `AsyncClient.conversation`."""
 
     def __init__(self, api: Api, name: str, user: str | None) -> None:
         """:meta private:"""
@@ -204,7 +243,11 @@ class AsyncConversation:
     async def send(
         self, message: Any, target: str | Typed | None = None, **options: Unpack[TurnOptions]
     ) -> AsyncTaskHandle:
-        """Adds a turn: a text, `{"parts": [...]}` or a typed input. Without a target it goes where the last went."""
+        """Sends a message as a new turn, and returns the handle of that turn's task.
+
+        The message can be a string, an object with a `parts` list, or a typed input. The default target is the target
+        of the previous turn.
+        """
         return await self._add_turn("message", message, target, options)
 
     @overload
@@ -220,7 +263,10 @@ class AsyncConversation:
     async def instruct(
         self, instruction: Any, target: str | Typed | None = None, **options: Unpack[TurnOptions]
     ) -> AsyncTaskHandle:
-        """Like `send`, but the end user sees only the answer. The turn waits for all open ones."""
+        """Adds a turn whose message is hidden from the end user, who sees only the answer.
+
+        The turn starts after all unfinished turns have ended.
+        """
         return await self._add_turn("instruction", instruction, target, options)
 
     async def _add_turn(
@@ -231,7 +277,7 @@ class AsyncConversation:
         return _handle_of(self._api, turn, options, None if target is None else resolve(target)[1])
 
     async def turns(self) -> list[Object]:
-        """All turns, oldest first; none before the first was sent."""
+        """Returns all turns, oldest first. The list is empty if no message has been sent yet."""
         return cast(list[Object], await self._turns(None))
 
     async def _turns(self, files: str | None) -> list[Turn]:
@@ -243,7 +289,10 @@ class AsyncConversation:
             return []
 
     async def history(self, *, files: HistoryFiles = "content") -> History:
-        """The chat as its end user sees it: of a turn with an instruction, only the answer."""
+        """Returns the messages that the end user can see.
+
+        Hidden instructions are omitted, but their answers are included.
+        """
         attachments = Attachments(Transfers(self._api), files)
         turns = await self._turns("reference")
         seen: list[Turn] = [
@@ -252,11 +301,14 @@ class AsyncConversation:
         return History.of(await attachments.load_turns(seen))
 
     async def rename(self, title: str) -> None:
-        """Sets its title, of at most 200 characters."""
+        """Sets the title of the conversation. A title can have at most 200 characters."""
         await self._api.request("PATCH", self._path, {"title": title}, external_client=self._user)
 
     async def stop(self, *, descendants: bool = False) -> None:
-        """Cancels the open turns; with `descendants`, also all that its turns have left running."""
+        """Cancels all unfinished turns.
+
+        Set `descendants` to also cancel the background tasks that any turn started.
+        """
         body = without_none(descendants=descendants or None)
         await self._api.request("POST", f"{self._path}/stop", body, external_client=self._user)
 
@@ -266,16 +318,19 @@ class AsyncConversation:
 
 
 class AsyncClient(MarketplaceClient):
-    """`Client` for asyncio: submits tasks and reads their answers.
+    """The asyncio version of `Client`, which submits tasks and reads their results.
 
-    By default it uses MUSTER_URL, and MUSTER_CLIENT_KEY or else MUSTER_KEY, from the environment or ./.env. `key` may
-    be a function, with or without async. It is called for each request and stream, and again after a refusal.
+    The default URL is `MUSTER_URL`. The default key is `MUSTER_CLIENT_KEY`, or `MUSTER_KEY` if that is not set. These
+    variables are read from the environment or from `./.env`.
+
+    `key` can also be a sync or async function that returns a key. The client calls the function for each request and
+    stream, and calls it again if the server rejects the key.
     """
 
     def __init__(self, url: str | None = None, key: str | KeyFunction | None = None) -> None:
         self._api = Api(url, key, "MUSTER_CLIENT_KEY", "MUSTER_KEY")
         self.url = self._api.url
-        """Muster's address."""
+        """The URL of the Muster server."""
 
     @overload
     async def submit(
@@ -308,7 +363,10 @@ class AsyncClient(MarketplaceClient):
         user: str | None = None,
         **options: Unpack[SubmitOptions],
     ) -> AsyncTaskHandle:
-        """Submits a task to a capability, an agent, a deal, a `TaskType` or a typed handler."""
+        """Submits a task and returns its handle.
+
+        The target can be a capability name, an agent, a deal, a `TaskType` or a typed handler.
+        """
         name, task_type, given, *_ = callee_of(target, options)
         if conversation is not None:
             return await self.conversation(conversation, user).send(input, task_type or name, **given)
@@ -318,53 +376,75 @@ class AsyncClient(MarketplaceClient):
         return _handle_of(self._api, task, options, task_type)
 
     def task(self, id: str, target: Typed[Input, Output] | None = None) -> AsyncTaskHandle[Output]:
-        """An earlier task. With its typed `target`, its result has that type."""
+        """Returns a handle for an existing task.
+
+        Pass a typed `target` to convert the result to the target's output type.
+        """
         return AsyncTaskHandle(self._api, id, task_type=resolve(target)[1] if target else None)
 
     def conversation(self, name: str, user: str | None = None) -> AsyncConversation:
-        """The conversation of this name, an end user's or else the client's own. Its first turn creates it."""
+        """Returns a handle for the named conversation.
+
+        Muster creates the conversation when you send its first message.
+
+        Pass `user` to access a conversation of that end user. Otherwise, the conversation belongs to the client.
+        """
         return AsyncConversation(self._api, name, user)
 
     async def conversations(
         self, user: str | None = None, search: str | None = None, *, limit: int = 100
     ) -> list[Object]:
-        """An end user's conversations, or else the client's own, the one with the newest turn first.
+        """Returns up to `limit` conversations, most recently active first.
 
-        With `search`, only those whose title has all its words. It gives at most `limit`.
+        Pass `user` to list the conversations of that end user instead of the client's conversations. Pass `search` to
+        list only conversations whose title contains every search word.
         """
         return await self._api.items("/api/v1/conversations", limit, external_client=user, search=search)
 
     async def upload(
         self, data: FileData, name: str | None = None, media_type: str | None = None
     ) -> StoredFile:
-        """Stores bytes, a text, a `Path` or a stream, for `files` or for an input. Unused, it expires after a day."""
+        """Uploads bytes, a string, a `Path` or a stream as a file.
+
+        Pass the result in the `files` option or in the input of a task. The file expires after one day if no task
+        uses it.
+        """
         return await Transfers(self._api).upload(data, name, media_type)
 
     async def read(self, file: FileLike) -> bytes:
-        """The content of a stored file, or of one in a `data:` URL. A link is refused."""
+        """Returns the content of a stored file or a `data:` URL. External URLs are rejected."""
         return await Transfers(self._api).read(file)
 
     def read_stream(self, file: FileLike) -> AsyncGenerator[bytes, None]:
-        """Like `read`, but in pieces."""
+        """Yields the content of a stored file or a `data:` URL in chunks."""
         return Transfers(self._api).read_stream(file)
 
     async def download(self, file: FileLike, path: Destination) -> None:
-        """Writes a file to a path, which gets all of it or nothing."""
+        """Downloads a file to `path`. The write is atomic, so a failed download does not leave a partial file."""
         await Transfers(self._api).download(file, path)
 
     async def file_url(self, file: FileLike, *, expires_in: Duration | None = None) -> str:
-        """A signed address, which needs no key for an hour. A link that Muster does not store is its own address."""
+        """Returns a signed URL for downloading the file without a key.
+
+        By default, the URL is valid for one hour. If the file is not stored in Muster, its URL is returned unchanged.
+        """
         return await Transfers(self._api).url(file, expires_in)
 
     async def tasks(
         self, *, limit: int = 100, descendants: bool = False, **filter: Unpack[TaskFilter]
     ) -> list[Object]:
-        """The newest tasks that match a filter. `descendants` also lists the descendants of this client's tasks."""
+        """Returns the tasks that match a filter, newest first.
+
+        Set `descendants` to include child tasks at any depth.
+        """
         query = selection.fields_of(filter)
         return await self._api.items("/api/v1/tasks", limit, **query, descendants=descendants or None)
 
     async def questions(self, **filter: Unpack[QuestionFilter]) -> list[OpenQuestion]:
-        """The questions that wait for staff in this client's tasks and their descendants, newest task first."""
+        """Returns the unanswered questions that are addressed to your staff (the `owner`).
+
+        The list covers this client's tasks and their descendants, newest task first.
+        """
         query = selection.fields_of(filter, QuestionFilter.__optional_keys__)
         return await self._api.items("/api/v1/questions", **query)
 
@@ -378,30 +458,36 @@ class AsyncClient(MarketplaceClient):
         on_progress: Callable[[BulkResult], object] | None = None,
         **filter: Unpack[TaskFilter],
     ) -> BulkResult:
-        """Acts on all of this client's tasks that match, and is safe to repeat. With `dry_run` it only counts.
+        """Retries, cancels or answers every task of this client that matches the filter.
 
-        "answer" gives `value` to the question with the id `question`. `on_progress` is called after each hundred tasks.
+        The call is safe to repeat.
+
+        For the "answer" action, `question` is the id of the question and `value` is the answer. Set `dry_run` to
+        count the matching tasks without changing them. `on_progress` is called after every 100 tasks.
         """
         request = {"action": action, "question": question, **({} if value is ... else {"value": value})}
         return await selection.bulk(self._api, request, filter, dry_run, on_progress)
 
     async def notify(self, tags: Tags, name: str, body: Any = None, *, key: str | None = None) -> int:
-        """Sends an event to this client's tasks with these tags that are open or await a retry, and counts them.
+        """Sends an event to this client's tasks that have the given tags, and returns the number of recipients.
 
-        With a `key` it is safe to repeat. Raises `Conflict` at its end if a task has refused the event.
+        Only tasks that are unfinished or waiting for a retry receive the event.
+
+        Pass an idempotency `key` to make the call safe to repeat. If a task rejects the event, the call continues
+        with the remaining tasks and then raises `Conflict`.
         """
         return await selection.notify(self._api, tags, selection.event_request(name, body, key))
 
     async def rule(self, name: str, **rule: Unpack[Rule]) -> Object:
-        """Creates or replaces a rule of this client's owner. Returns it with its use."""
+        """Creates or replaces a rule in the account that owns this client. Returns the rule and its current usage."""
         return await declare(self._api, path_of("rules", name), rule_request(rule))
 
     async def rules(self) -> list[Object]:
-        """The owner's rules, each with its use."""
+        """Returns all rules of the account that owns this client, including the current usage of each rule."""
         return list(await self._api.request("GET", "/api/v1/rules"))
 
     async def delete_rule(self, name: str) -> None:
-        """Deletes a rule, if there is one of that name."""
+        """Deletes the named rule. Does nothing if the rule does not exist."""
         try:
             await self._api.request("DELETE", path_of("rules", name))
         except NotFound as error:
@@ -418,43 +504,57 @@ class AsyncClient(MarketplaceClient):
         user: str | None = None,
         **options: Unpack[ScheduleOptions],
     ) -> Object:
-        """Creates or replaces a schedule, and returns it with its `next_times`. The same timing keeps its next time.
+        """Creates or replaces a schedule, and returns the schedule with its upcoming run times (`next_times`).
 
-        With a `conversation`, each run is a turn there, and the input is its instruction.
+        Replacing a schedule without changing its timing does not move the next run.
+
+        If you pass `conversation`, each run adds a turn to that conversation. The input becomes the turn's
+        instruction, which the end user does not see.
         """
         body = schedule_request(target, input, conversation, options)
         return await declare(self._api, path_of("schedules", name), body, user)
 
     async def schedules(self, *, user: str | None = None) -> list[Object]:
-        """An end user's schedules, or else the client's own. Each has its `next_times` and last `runs`."""
+        """Returns the client's schedules, sorted by name.
+
+        Pass `user` to list the schedules of that end user instead. Each schedule includes its `next_times` and its
+        recent `runs`.
+        """
         return await list_schedules(self._api, "/api/v1/schedules", user)
 
     async def get_schedule(self, name: str, *, user: str | None = None) -> Object:
-        """One schedule of an end user, or else of the client."""
+        """Returns the named schedule. Pass `user` if the schedule belongs to an end user."""
         return dict(await self._api.request("GET", path_of("schedules", name), external_client=user))
 
     async def pause_schedule(self, name: str, *, user: str | None = None) -> Object:
-        """Pauses a schedule. It stays paused when it is declared again."""
+        """Pauses a schedule. The schedule stays paused even if you declare it again."""
         return await self._set_paused(name, user, {"paused": True})
 
     async def resume_schedule(self, name: str, *, user: str | None = None) -> Object:
-        """Ends a schedule's pause."""
+        """Resumes a paused schedule."""
         return await self._set_paused(name, user, {"paused": False})
 
     async def _set_paused(self, name: str, user: str | None, patch: Object) -> Object:
         return dict(await self._api.request("PATCH", path_of("schedules", name), patch, external_client=user))
 
     async def run_schedule(self, name: str, *, user: str | None = None) -> Object:
-        """Runs a schedule now, even a paused one. Returns the run's `outcome`, and its `task_id` or a `reason`."""
+        """Runs a schedule immediately, even if it is paused.
+
+        The result contains the `outcome` of the run. It also contains the new `task_id`, or the `reason` why no task
+        was created.
+        """
         path, body = f"{path_of('schedules', name)}/run", {"idempotency_key": uuid.uuid4().hex}
         return dict(await self._api.request("POST", path, body, external_client=user))
 
     async def delete_schedule(self, name: str, *, user: str | None = None) -> bool:
-        """Deletes a schedule, and returns whether there was one. The tasks that it has started go on."""
+        """Deletes a schedule, and returns whether it existed. Tasks that the schedule already started keep running."""
         return await delete_schedule(self._api, path_of("schedules", name), user)
 
     async def usage(self, **query: Unpack[UsageQuery]) -> list[Object]:
-        """Sums of what the owner's tasks have used, each as `{at, value, amounts}`."""
+        """Returns usage totals for the account that owns this client.
+
+        Each total has the form `{at, value, amounts}`.
+        """
         fields = selection.fields_of(query, UsageQuery.__optional_keys__)
         return list(await self._api.request("GET", "/api/v1/usage", **fields))
 
@@ -467,7 +567,10 @@ class AsyncClient(MarketplaceClient):
         tags: Tags | None = None,
         expires_in: Duration = 3600,
     ) -> str:
-        """A token with which an end user's page converses with these targets. Their tasks get the `tags`."""
+        """Creates a short-lived token that lets an end user's browser chat with the given targets.
+
+        Muster adds `tags` to every task that is submitted with the token.
+        """
         seconds = milliseconds(expires_in) // 1000
         body = without_none(
             peerId=user, targets=targets, metadata=claims, tags=to_json(tags), expiresInSec=seconds
@@ -477,15 +580,18 @@ class AsyncClient(MarketplaceClient):
         except Unauthorized as error:
             if error.code == "unauthenticated":
                 raise
-            advice = "Tokens need the key of an app's agent for end users, which `muster init` sets up."
-            raise Unauthorized(f"{advice} Muster said: {error}", error.code) from error
+            advice = (
+                "Only an app's agent for end users can create end-user tokens. Use the key of that agent, "
+                "which `muster init` creates."
+            )
+            raise Unauthorized(f"{advice} The server responded: {error}", error.code) from error
 
     async def close(self) -> None:
         """Closes the client's connections."""
         await self._api.close()
 
     async def __aenter__(self) -> AsyncClient:
-        """An `async with` block closes the client at its end."""
+        """Supports `async with`. The client is closed when the block exits."""
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -29,19 +29,23 @@ class MarketplaceClient:
     _api: Api
 
     async def discover(self, capability: str, **filter: Unpack[AgentFilter]) -> list[DiscoveredAgent]:
-        """Finds the agents that have this capability and match the filter. Those that are online come first."""
+        """Returns the agents that have this capability and match the filters. Online agents are listed first."""
         return await agents.discover(self._api, capability, filter)
 
     def watch_agents(self, capability: str | None = None) -> AsyncGenerator[AgentChange, None]:
-        """Yields the agents that are online, and then each that comes or goes. The watcher counts as online too."""
+        """Yields an event for each agent that is online now, and then an event whenever an agent connects or
+        disconnects.
+
+        While you watch, this client's agent also appears as online.
+        """
         return watch_agents(self._api, capability)
 
     async def send(
         self, agent: AgentTarget, type: str, payload: Any = None, *, key: str | None = None
     ) -> str:
-        """Sends an agent a message, and returns its id. With a `key` it is safe to repeat.
+        """Sends a message to an agent, and returns the message id.
 
-        A string is sent as `{"text": payload}`.
+        A string payload is sent as `{"text": payload}`. Pass an idempotency `key` to make the call safe to repeat.
         """
         key = key or uuid.uuid4().hex
         return await agents.send_message(self._api, agent_name(agent), type, to_json(payload), key)
@@ -51,7 +55,10 @@ class MarketplaceClient:
         return cast(Balance, await self._api.request("GET", "/api/v1/ledger/balance"))
 
     async def analytics(self, period: str | None = None, *, agent: AgentTarget | None = None) -> Analytics:
-        """Returns the totals of this client's agent over a period such as "7d". An owner's token names the `agent`."""
+        """Returns task, message and revenue totals for this client's agent over a period such as "7d".
+
+        If the client uses an owner's token instead of an agent key, you must also pass `agent`.
+        """
         if agent is None:
             id = (await self._api.request("GET", "/api/v1/agents/me"))["id"]
         else:
@@ -60,7 +67,10 @@ class MarketplaceClient:
         return cast(Analytics, await self._api.request("GET", path, period=period))
 
     async def create_team(self, name: str, members: Sequence[AgentTarget] = ()) -> Team:
-        """Creates a team of this client's agent and these members, even if another team has that name."""
+        """Creates a team that consists of this client's agent and the given members.
+
+        Team names do not have to be unique.
+        """
         ids = [await agent_id(self._api, agent_name(member)) for member in members]
         body = {"name": name, "members": ids, "idempotency_key": uuid.uuid4().hex}
         return cast(Team, await self._api.request("POST", "/api/v1/teams", body))

@@ -11,33 +11,45 @@ from .._shared.values import Duration, Object
 
 
 class RuleLimits(TypedDict, total=False):
-    """What a rule allows."""
+    """The limits that a rule enforces."""
 
     running: int
-    """How many tasks workers may have at once; 0 is a pause."""
+    """The maximum number of tasks that can run at the same time. Set it to 0 to pause the matching tasks."""
     open: int
-    """How many submitted tasks may be open at once. A further submission is rejected with `open_limit_reached`."""
+    """The maximum number of submitted tasks that can be unfinished at the same time.
+
+    Further submissions are rejected with `open_limit_reached`.
+    """
     use: Amounts
-    """How much of each meter may be used in a period of `every`. The meter "tasks" counts starts."""
+    """The maximum usage per period for each meter, such as `tokens`.
+
+    The built-in meter `tasks` counts how many tasks start.
+    """
 
 
 class Rule(RuleLimits, total=False):
     """A limit on the tasks that have certain tags."""
 
     match: Tags
-    """The tags that a task must have, `capability`, `user` and `conversation` among them."""
+    """The rule applies only to tasks that have these tags.
+
+    You can also match on `capability`, `user` and `conversation`.
+    """
     per: str
-    """A tag, such as "org". Each of its values has the limits to itself."""
+    """The name of a tag, such as `org`. The limits apply separately to each value of this tag."""
     every: Duration | Literal["day", "month"]
-    """The period of `use`."""
+    """The length of the period to which the `use` limits apply."""
     time_zone: str | tzinfo
-    """The zone in which a day or month begins, such as "Europe/Berlin"."""
+    """The time zone that determines when a day or month starts, such as `Europe/Berlin`."""
     then: Literal["wait", "fail", "ask"]
-    """Makes `use` a budget, and says what happens once that is spent."""
+    """Turns the `use` limits into a budget.
+
+    When the budget is spent, tasks wait, fail or ask for approval, depending on this value.
+    """
     fair: bool
-    """Whether the values of `per` take turns in a queue."""
+    """If true, queued tasks are dispatched in round-robin order across the values of the `per` tag."""
     exceptions: Mapping[str, RuleLimits]
-    """Other limits for single values of `per`."""
+    """Overrides the limits for specific values of the `per` tag."""
 
 
 def rule_request(rule: Rule) -> Object:
@@ -53,13 +65,13 @@ def rule_request(rule: Rule) -> Object:
 
 
 class UsageQuery(TypedDict, total=False):
-    """Which sums `usage` gives."""
+    """The filters and grouping options of `Client.usage`."""
 
     per: str
-    """A tag, such as "org". Each of its values gets a sum."""
+    """The name of a tag to group by, such as `org`. The result has a separate total for each value of this tag."""
     every: Literal["hour", "day"]
-    """Gives a sum for each hour or day."""
+    """Groups the totals by hour or by day."""
     tags: Tags
     since: date | timedelta | str
-    """A time may also be a text: a day, or an age such as "2h". By default it is 30 days ago."""
+    """The start of the time range. A string can contain a date, or an age such as `2h`. The default is 30 days ago."""
     before: date | timedelta | str

@@ -14,11 +14,14 @@ from .._shared.options import Tags
 from .._shared.values import Object, as_text, milliseconds
 
 BulkAction = Literal["retry", "cancel", "answer"]
-"""What `bulk` does with each task."""
+"""The action that `bulk` applies to each matching task."""
 
 
 class QuestionFilter(TypedDict, total=False):
-    """Selects questions by the tasks that ask them. A time may also be a text: a day, or an age such as `2h`."""
+    """Filters questions by the properties of the task that asked them.
+
+    Time fields also accept a string with a date, or with an age such as `2h`.
+    """
 
     capability: str
     created_after: date | timedelta | str
@@ -31,19 +34,29 @@ class QuestionFilter(TypedDict, total=False):
 class _QuestionDetails(TypedDict, total=False):
     prompt: str
     schema: Object
-    """A JSON Schema of the answer."""
+    """The JSON Schema that describes a valid answer."""
     extra: Object
-    """A budget's question has `{"budget": {"total": ..., "more": ...}}` here, with decimal strings by meter."""
+    """Additional fields, including protocol-specific fields.
+
+    A request for more budget contains `{"budget": {"total": ..., "more": ...}}`. Both values map meter names to
+    decimal strings.
+    """
 
 
 class OpenQuestion(_QuestionDetails):
-    """A question that waits for staff. `client.task(task_id).answer(id, value)` answers it."""
+    """An unanswered question that is addressed to your staff.
+
+    Answer it with `client.task(task_id).answer(id, value)`.
+    """
 
     id: str
     kind: Literal["approval", "input", "tool"]
     to: Literal["owner"]
     task_id: str
-    """The task that asks. `capability`, `external_client`, `tags` and `created_at` are that task's."""
+    """The id of the task that asked the question.
+
+    The fields `capability`, `external_client`, `tags` and `created_at` also describe this task.
+    """
     capability: str
     external_client: str | None
     tags: dict[str, str]
@@ -51,7 +64,7 @@ class OpenQuestion(_QuestionDetails):
 
 
 class TaskFilter(TypedDict, total=False):
-    """Selects tasks. A time may also be a text: a day, or an age such as `2h`."""
+    """The filters for selecting tasks. Time fields also accept a string with a date, or with an age such as `2h`."""
 
     capability: str
     created_after: date | timedelta | str
@@ -59,7 +72,7 @@ class TaskFilter(TypedDict, total=False):
     error_type: str
     """The `type` of the task's error."""
     failed_step: str
-    """The name of the step that the task's error names."""
+    """The name of the step that caused the task to fail."""
     status: str
     """`pending`, `in_progress`, `completed`, `failed` or `cancelled`."""
     tags: Tags
@@ -68,14 +81,14 @@ class TaskFilter(TypedDict, total=False):
 
 @dataclass(frozen=True)
 class BulkResult:
-    """How far a bulk action has come."""
+    """The progress of a bulk action."""
 
     matching: int
-    """The tasks that matched at its start, counted up to 10,000."""
+    """The number of tasks that matched when the action started. The count is capped at 10,000."""
     done: int = 0
-    """How many tasks it has acted on."""
+    """The number of tasks to which the action has been applied."""
     refused: tuple[Object, ...] = ()
-    """The tasks that did not allow it. Each has a `task_id`, a `code` and a `message`."""
+    """The tasks for which the action was rejected. Each entry has a `task_id`, a `code` and a `message`."""
 
 
 def _filter_text(value: Any) -> str:
@@ -89,7 +102,10 @@ def fields_of(given: Mapping[str, Any], names: Container[str] = TaskFilter.__opt
     for name, value in given.items():
         # Left out in silence, either would select more tasks than were meant.
         if name not in names or value is None:
-            raise TypeError(f"{name}={value!r} is no filter of tasks")
+            raise TypeError(
+                f"{name}={value!r} is not a valid task filter: check the name, and omit filters whose "
+                "value is None"
+            )
         fields["external_client" if name == "user" else name] = _filter_text(value)
     return fields
 
@@ -130,7 +146,7 @@ async def notify(api: Api, tags: Tags, event: Object) -> int:
         if not page["cursor"]:
             break
     if refused:
-        message = f"{count} tasks have the event, and {len(refused)} have refused it: {refused[0]['message']}"
+        message = f"{count} tasks received the event, but {len(refused)} rejected it: {refused[0]['message']}"
         raise Conflict(message, refused[0]["code"], {"refused": refused})
     return count
 

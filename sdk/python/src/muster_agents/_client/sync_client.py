@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 
 class TaskHandle(Generic[Output]):
-    """A task, as its caller sees it. `Client.submit` and `Client.task` give one."""
+    """A handle for reading and controlling a submitted task. `Client.submit` and `Client.task` return a handle."""
 
     def __init__(self, task: AsyncTaskHandle[Output]) -> None:
         """:meta private:"""
@@ -85,7 +85,7 @@ class TaskHandle(Generic[Output]):
 
 
 class Conversation:
-    """A chat: a series of turns, each of which is a task. `Client.conversation` gives one."""
+    """A named chat, returned by `Client.conversation`. Each message starts a task, which is called a turn."""
 
     def __init__(self, conversation: AsyncConversation) -> None:
         """:meta private:"""
@@ -139,10 +139,13 @@ class Conversation:
 
 
 class Client:
-    """Submits tasks and reads their answers. Its methods block, and threads may share one.
+    """Submits tasks and reads their results. The methods are synchronous, and several threads can share one client.
 
-    By default it uses MUSTER_URL, and MUSTER_CLIENT_KEY or else MUSTER_KEY, from the environment or ./.env. `key` may
-    be a function, which is called for each request and stream, and again after a refusal.
+    The default URL is `MUSTER_URL`. The default key is `MUSTER_CLIENT_KEY`, or `MUSTER_KEY` if that is not set. These
+    variables are read from the environment or from `./.env`.
+
+    `key` can also be a function that returns a key. The client calls the function for each request and stream, and
+    calls it again if the server rejects the key.
     """
 
     def __init__(self, url: str | None = None, key: str | KeyFunction | None = None) -> None:
@@ -180,6 +183,14 @@ class Client:
         user: str | None = None,
         **options: Unpack[SubmitOptions],
     ) -> TaskHandle:
+        """This example submits a task and prints its answer as it arrives:
+
+        ```python
+        task = client.submit("shout", "hello")
+        for text in task.text_stream():
+            print(text)
+        ```
+        """
         submission = self._client.submit(target, input, conversation=conversation, user=user, **options)
         return TaskHandle(block_on(_loop(), submission))
 
@@ -187,6 +198,15 @@ class Client:
         return TaskHandle(self._client.task(id, target))
 
     def conversation(self, name: str, user: str | None = None) -> Conversation:
+        """This example sends a message, waits for the answer, and prints the history:
+
+        ```python
+        chat = client.conversation("support-1")
+        chat.send("good morning", "shout").result()
+        for message in chat.history():
+            print(message["role"], message["text"])
+        ```
+        """
         return Conversation(self._client.conversation(name, user))
 
     def conversations(
@@ -227,7 +247,7 @@ class Client:
         on_progress: Callable[[BulkResult], object] | None = None,
         **filter: Unpack[TaskFilter],
     ) -> BulkResult:
-        """`on_progress` runs in the client's own thread, so it must not use a `Client`."""
+        """`on_progress` runs in the client's background thread, so it must not call any `Client` method."""
         acting = self._client.bulk(
             action, question=question, value=value, dry_run=dry_run, on_progress=on_progress, **filter
         )
@@ -316,7 +336,7 @@ class Client:
         block_on(_loop(), self._client.close())
 
     def __enter__(self) -> Client:
-        """A `with` block closes the client at its end."""
+        """Supports `with`. The client is closed when the block exits."""
         return self
 
     def __exit__(self, *_: object) -> None:

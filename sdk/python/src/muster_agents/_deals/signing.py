@@ -11,7 +11,9 @@ def _seed_of(text: str) -> bytes:
         return bytes.fromhex(text)
     if re.fullmatch("[A-Za-z0-9+/_-]{43}=?", text):
         return base64.urlsafe_b64decode(text.ljust(44, "="))
-    message = "MUSTER_SIGNING_KEY or `signing_key` must be an Ed25519 seed of 32 bytes, as base64 or hex."
+    message = (
+        "The signing key (MUSTER_SIGNING_KEY) must be an Ed25519 seed of 32 bytes, encoded as base64 or hex."
+    )
     raise MusterError(message, "invalid_signing_key")
 
 
@@ -20,7 +22,10 @@ class SigningKey:
         try:
             from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
         except ImportError:
-            message = "Negotiations are signed, which needs an extra: pip install 'muster-agents[signing]'."
+            message = (
+                "Negotiating requires the optional signing dependency. Run: pip install "
+                "'muster-agents[signing]'."
+            )
             raise MusterError(message, "no_signing_key") from None
         self._private = Ed25519PrivateKey.from_private_bytes(_seed_of(seed.strip()))
         self.public_key = base64.b64encode(self._private.public_key().public_bytes_raw()).decode()

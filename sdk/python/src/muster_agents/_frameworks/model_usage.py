@@ -21,7 +21,7 @@ CACHE_WRITE_FIELDS = ("cache_write_tokens", "cache_creation_tokens", "cache_crea
 
 @dataclass(frozen=True)
 class ModelUsage:
-    """What a model has stated about a request. A count that it has not stated is 0."""
+    """The token counts that a model reported for one request. Counts that the model did not report are 0."""
 
     input_tokens: int
     output_tokens: int
@@ -34,7 +34,7 @@ class ModelUsage:
 
 
 Cost = Callable[[str | None, ModelUsage], Amount | None]
-"""Gives the cost of a request from the model's name and its usage."""
+"""A function that receives the model name and the token usage, and returns the cost of the request."""
 
 
 @dataclass(frozen=True)
@@ -61,14 +61,16 @@ class ModelMeter:
             except Exception as error:
                 # A framework might swallow the error, or pay for the request again.
                 await meters.count(self.attempt, amounts)
-                self.attempt.fail_with(Fatal(f"`cost` has failed for the model {model!r}: {error!r}"))
+                self.attempt.fail_with(
+                    Fatal(f"the `cost` function failed for {_describe_model(model)}: {error!r}")
+                )
                 return
         await meters.count(self.attempt, amounts)
 
     def _cost_of(self, model: str | None, usage: ModelUsage) -> Amount | None:
         amount = self.cost(model, usage) if self.cost else None
         if amount is not None and not 0 <= float(str(amount)) < math.inf:
-            raise ValueError(f"{amount!r} is no amount")
+            raise ValueError(f"{amount!r} is not a valid amount: return a finite number that is 0 or more")
         return amount
 
 
@@ -130,9 +132,15 @@ def openai_usage(stated: Any) -> ModelUsage | None:
     )
 
 
+def _describe_model(name: str | None) -> str:
+    return f"the model {name!r}" if name else "an unnamed model"
+
+
 @functools.cache
 def warn_of_unstated_usage(model: str | None) -> None:
-    log.warning("the model %r states no usage, so no budget sees its tokens or their cost", model)
+    log.warning(
+        "%s reported no usage, so its tokens and cost do not count towards any budget", _describe_model(model)
+    )
 
 
 pin_class_paths(__name__, "muster_agents._model_usage")

@@ -13,7 +13,7 @@ from .reasoning import is_reasoning, object_at, openai_signature, provider_optio
 
 
 class History(list[Object]):
-    """A conversation's messages as `{role, text, parts}`, oldest first."""
+    """The messages of a conversation, oldest first. Each message has the form `{role, text, parts}`."""
 
     # A replay recognises steps and calls by their arguments. So a task that an older library began keeps getting that
     # library's message lists, which decode fewer charsets and lack the reasons for denials and the AI SDK's file names.
@@ -41,11 +41,14 @@ class History(list[Object]):
         return exchanges_of(self, suits, is_older=self._has_older_lists)
 
     def openai(self) -> list[Any]:
-        """The `messages` of OpenAI's chat completions, which LangChain takes too."""
+        """Returns the history as `messages` for OpenAI's Chat Completions API. LangChain accepts the same format."""
         return [message for exchange in self.exchanges(File.suits_openai) for message in _openai(exchange)]
 
     def anthropic(self) -> list[Any]:
-        """The `messages` of Anthropic's API, which has no system messages."""
+        """Returns the history as `messages` for Anthropic's API.
+
+        The list contains no system messages, because that API does not accept them there.
+        """
         exchanges = [it for it in self.exchanges(File.suits_anthropic) if it.role in ("user", "assistant")]
         if exchanges and exchanges[-1].role == "assistant" and not exchanges[-1].calls:
             # The model would continue this text, and the API refuses white space at its end.
@@ -53,7 +56,7 @@ class History(list[Object]):
         return [message for exchange in exchanges for message in _anthropic(exchange)]
 
     def ai_sdk(self) -> list[Any]:
-        """The AI SDK's model messages."""
+        """Returns the history as model messages for the AI SDK."""
         return [
             message
             for exchange in self.exchanges()

@@ -24,7 +24,10 @@ def declared_by(step: str, function: Callable[..., Any]) -> Declared:
         return UNDECLARED
     # A decorator may change the result, although it copies the annotation.
     if not hasattr(function, "__wrapped__") and (refused := _refused_class(annotation)):
-        raise Fatal(f"step {step!r} would return a {refused.__name__}, which cannot be kept: return its data")
+        raise Fatal(
+            f"step {step!r} is declared to return a {refused.__name__}, which cannot be serialized: "
+            "return plain data instead"
+        )
     for named in (annotation, *classes.values()):
         _collect(named, classes)
     return Declared(annotation is not Any, classes)

@@ -107,7 +107,7 @@ async def post(
         except MusterError as error:
             if _lacks_conversation(error):
                 raise Fatal(
-                    "this task is in no conversation: pass `conversation` to say where to post"
+                    "this task is not part of a conversation: pass `conversation` to specify where to post"
                 ) from error
             # An attempt that was lost before its record has posted this, in other words.
             if error.code != "idempotency_mismatch" or options.get("key"):
@@ -126,8 +126,8 @@ async def set_title(attempt: Attempt, given: str) -> None:
         except MusterError as error:
             if not _lacks_conversation(error):
                 raise
-            advice = "pass `conversation` when you submit it or its root"
-            raise Fatal(f"this task is in no conversation: {advice}") from error
+            advice = "pass `conversation` when you submit this task or its root task"
+            raise Fatal(f"this task is not part of a conversation: {advice}") from error
 
     with exempt_from_budget():
         await run_once(attempt, Step("set the title"), patch, title)
@@ -142,7 +142,10 @@ async def schedule(
     options: Mapping[str, Any],
 ) -> Object:
     if "user" in options:
-        raise Fatal("a handler's schedule is for its task's end user, and takes no user")
+        raise Fatal(
+            "task.schedule() does not accept `user`, because the schedule always belongs to the task's "
+            "end user"
+        )
     request = checked_json(
         "a schedule", rest_schedules.schedule_request(target, input, conversation, options)
     )

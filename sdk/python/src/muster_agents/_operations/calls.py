@@ -35,7 +35,7 @@ _RECORD_BYTES = 600
 
 @dataclass(frozen=True)
 class MapResult(Generic[Input, Output]):
-    """The end of one child of `map`. With an `error`, its `output` is None."""
+    """The result of one child task of `map`. If the child failed, `error` is set and `output` is None."""
 
     index: int
     input: Input
@@ -61,7 +61,8 @@ def _is_over(record: Record) -> bool:
 def _check_input(record: Record, asked: str, name: object) -> None:
     if record.get("digest", asked) != asked:
         raise ReplayDiverged(
-            f"the call {name!r} differs from the one that an earlier attempt made under this id"
+            f"the call {name!r} differs from the call that an earlier attempt made with the same id: "
+            "compute its target and input in a step, so that they stay the same in a replay"
         )
 
 
@@ -73,7 +74,8 @@ def _check_child(child: Child, task: TaskRequest) -> None:
     agreements = {str(id).lower() for id in (child.get("agreement_id"), task.get("agreement_id")) if id}
     if not has_capability or len(agreements) > 1:
         raise ReplayDiverged(
-            f"the calls to {task['provider_agent_id']} began in another order in an earlier attempt: give each an id"
+            f"the calls to {task['provider_agent_id']} started in a different order than in an earlier "
+            "attempt: give each call an id"
         )
 
 
@@ -239,7 +241,8 @@ class _Mapping:
         _check_input(record, self._digests[index], self._label)
         if state_of(record).get("variant") not in (None, self._state.get("variant")):
             error = ReplayDiverged(
-                f"the maps to {self._label} began in another order in an earlier attempt: give each an id"
+                f"the map() calls to {self._label} started in a different order than in an earlier "
+                "attempt: give each call an id"
             )
             self._attempt.fail_with(error)
             raise error
@@ -385,7 +388,7 @@ async def map_calls(
     options: Mapping[str, Any],
 ) -> AsyncGenerator[MapResult, None]:
     if not isinstance(limit, int) or limit < 1:
-        raise Fatal("the limit of a map is an integer from 1")
+        raise Fatal("the `limit` of task.map() must be an integer that is 1 or more")
     inputs = list(given)
     callee = callee_of(target, options)
     task_type = callee.task_type

@@ -27,7 +27,9 @@ class _Charge(StepRun):
         left = micros_of(up_to or 0) - self.attempt.charged_micros
         if self._micros > left:
             why = (
-                f"only {format_amount(left)} of its up_to is left" if up_to else "its caller has set no up_to"
+                f"only {format_amount(left)} of the task's up_to limit is left"
+                if up_to
+                else "the client must set up_to when it submits the task"
             )
             raise InvalidRequest(f"this task cannot {self.step.name}: {why}", "invalid_amount")
 

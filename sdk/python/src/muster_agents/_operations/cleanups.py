@@ -17,22 +17,25 @@ from .meters import exempt_from_budget
 from .steps import Step
 
 CleanupCondition = Literal["always", "unsuccessful"]
-"""After which endings a cleanup runs. `unsuccessful` means that the task failed or was cancelled."""
+"""Specifies when a cleanup task runs.
+
+With `unsuccessful`, the cleanup runs only if the original task fails or is cancelled.
+"""
 
 
 @dataclass(frozen=True)
 class TaskOutcome:
-    """How the task ended that deferred a cleanup."""
+    """The outcome of the original task, which is passed to the cleanup tasks that it registered with `defer`."""
 
     task_id: str
     status: Literal["completed", "failed", "cancelled"]
     output: Any
-    """The task's result. It is None if the task's content was deleted, as is `error`."""
+    """The result of the original task. If that task's content was deleted, both `output` and `error` are None."""
     error: Any
 
 
 class Cleanup:
-    """A deferred task, which `Task.defer` returns."""
+    """A cleanup task that was registered with `Task.defer`."""
 
     def __init__(self, attempt: Attempt, capability: str, id: str) -> None:
         """:meta private:"""
@@ -47,7 +50,7 @@ class Cleanup:
 
 
 class SyncCleanup:
-    """A deferred task, which `SyncTask.defer` returns."""
+    """A cleanup task that was registered with `SyncTask.defer`."""
 
     def __init__(self, cleanup: Cleanup) -> None:
         """:meta private:"""
@@ -83,8 +86,8 @@ def _warn_if_withdrawn(attempt: Attempt, capability: str, id: str) -> None:
     """A repeated step may have acquired its resource again. Deferring again could run a withdrawn compensation."""
     scope = attempt.scope()
     if scope.parent and attempt.replay.records.with_stem(f"{scope.key}/step:withdraw {capability}@{id}"):
-        message = "task %s: an earlier run of this step withdrew the cleanup %r, and it stays withdrawn. %s"
-        advice = "To cover every try, defer and withdraw it outside the step."
+        message = "task %s: the cleanup %r will not run, because an earlier run of this step withdrew it. %s"
+        advice = "Call defer() and withdraw() outside the step, so that the cleanup applies to every try."
         log.warning(message, attempt.task["id"], capability, advice)
 
 

@@ -30,17 +30,23 @@ DEAL_PREFIX = "muster:deal:"
 
 @dataclass(frozen=True)
 class Event:
-    """What a task's client has sent, or what has come to its callback URL."""
+    """An external event for a task.
+
+    An event comes from a client's `notify` call or from a request to the task's callback URL.
+    """
 
     name: str
     body: Any
-    """Its JSON; None if it is no JSON."""
+    """The body parsed as JSON, or None if the body is not JSON."""
     raw: bytes
-    """The body byte for byte, which a signature covers."""
+    """The exact bytes of the body. Use these bytes to verify a webhook signature."""
     headers: dict[str, str]
-    """A callback's headers, by their names in lower case."""
+    """The HTTP headers of the callback request. Header names are in lower case."""
     query = ""
-    """A callback's query string as it was sent, without the `?`. It is empty if there was none."""
+    """The raw query string of the callback request, without the `?`.
+
+    It is empty if the request had no query string.
+    """
 
 
 @dataclass(frozen=True)
@@ -105,6 +111,7 @@ async def receive(attempt: Attempt, name: str, timeout: Duration | None, default
 
 
 def _timed_out(name: str) -> TimedOut:
+    # A replay builds this text again. Do not reword it, because a parked handler may have passed it to a call.
     return TimedOut(f"the event {name!r} has not come in time")
 
 
@@ -215,7 +222,7 @@ async def url(attempt: Attempt, name: str) -> str:
                 return (await attempt.api.request("POST", path, {"name": name}))["url"]
         except MusterError as error:
             if error.code in ("invalid_payload", "limit_reached"):
-                raise Fatal(f"the event {name!r} gets no URL: {error}") from error
+                raise Fatal(f"cannot create a callback URL for the event {name!r}: {error}") from error
             raise
         raise asyncio.CancelledError
 

@@ -16,7 +16,7 @@ from .steps import Step, StepRun, Work
 
 
 class Winner(NamedTuple):
-    """The branch of a race that has ended first."""
+    """The name and the result of the branch that finished first in a race."""
 
     name: str
     value: Any
@@ -28,7 +28,8 @@ async def _first_of(attempt: Attempt, race: Scope, branches: Mapping[str, Work])
     winners = recorded[:1]
     if not winners and (own := replay.records.get(race.key)).get("status") == "completed":
         raise ReplayDiverged(
-            f"the race {own['name']!r} no longer has the branch {own['result']!r}, which has won"
+            f"the race {own['name']!r} no longer has the branch {own['result']!r}, which won in an "
+            "earlier attempt: restore that branch"
         )
 
     def settle(name: str, winner: Scope) -> None:

@@ -129,7 +129,7 @@ class Relay:
                     self._is_child_running, self._look_at = True, time.monotonic() + _FIRST_LOOK_SECONDS
                     attempt.wake(self._scope)
         except Unavailable as error:
-            log.warning("task %s: its child's stream cannot be read: %s", attempt.task["id"], error)
+            log.warning("task %s: cannot read the stream of a child task: %s", attempt.task["id"], error)
             attempt.park_for(_PAUSE_MS)
         except Exception as error:
             # A handler that caught this would go on with a gap in its output.

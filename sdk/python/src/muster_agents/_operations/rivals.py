@@ -114,7 +114,7 @@ async def _check(attempt: Attempt, rivals: list[Contender]) -> None:
         if asked:
             await attempt.outcomes.refresh()
     except MusterError as error:
-        log.warning("task %s: its records cannot be read: %s", attempt.task["id"], error)
+        log.warning("task %s: cannot read the step records: %s", attempt.task["id"], error)
         attempt.end("lost")
     except asyncio.CancelledError:
         for rival in asked:

@@ -73,7 +73,9 @@ async def continue_children_in(attempt: Attempt, scope: Scope) -> None:
             attempt.raise_if_ended()
             call = records.get(_call_key(request))
             step = f" of step {call['number']}" if call else ""
-            attempt.fail_with(Fatal(f"the started child{step} was not continued: {error}"))
+            attempt.fail_with(
+                Fatal(f"this retry could not continue the background child task{step}: {error}")
+            )
         attempt.raise_if_ended()
 
 

@@ -28,7 +28,7 @@ async def read_state(attempt: Attempt, name: str) -> Any:
 
 def keep_state(attempt: Attempt, state: Any, name: str) -> None:
     if attempt.scope() is not attempt.replay.root:
-        raise Fatal("call keep() outside steps and races, since a replay skips those")
+        raise Fatal("call keep() outside steps and races, because a replay does not run the code inside them")
     if name is not None:
         checked_name(checked_str("a state's name", name))
     attempt.states[name] = checked_depth("a state", checked_json("a state", state))

@@ -32,27 +32,36 @@ Work = Callable[[], Awaitable[Any]]
 
 @dataclass(frozen=True)
 class Step:
-    """A step's name with its options, as in `task.step(Step("charge", retries=3), charge, order)`."""
+    """The name and options of a step, as in `task.step(Step("charge", retries=3), charge, order)`."""
 
     name: str
     _: KW_ONLY
     id: str | int | None = None
-    """Tells it from other steps of this name, where their order can vary."""
+    """Distinguishes steps that have the same name.
+
+    Set an id if those steps can start in a different order in each run.
+    """
     formerly: str | None = None
-    """Its name in an earlier version of the handler, whose result still counts."""
+    """The previous name of a renamed step. A replay reuses a result that was recorded under that name."""
     retries: int | None = None
-    """How often it is tried again before the handler gets its error. Uncaught, that makes the task a dead letter."""
+    """The number of times to retry the step before its error is passed to the handler.
+
+    If the handler does not catch that error, the task fails and is listed as a dead letter.
+    """
     backoff: Duration = 1
-    """The pause before its first retry, which doubles each time up to ten minutes."""
+    """The delay before the first retry.
+
+    The delay doubles with each retry, up to ten minutes. The default is one second.
+    """
     timeout: Duration | None = None
-    """For each try. One that takes longer is cancelled, and fails with `TimedOut`."""
+    """The time limit for each try of the step. A try that takes longer is cancelled and fails with `TimedOut`."""
 
     def __post_init__(self) -> None:
         if isinstance(self.backoff, str):
             # Otherwise a misspelling would be noticed only when the step fails.
             milliseconds(self.backoff)
         if (self.retries or 0) < 0 or (self.timeout is not None and not milliseconds(self.timeout)):
-            raise Fatal(f"step {self.name!r} needs retries from 0, and a timeout above 0")
+            raise Fatal(f"step {self.name!r}: `retries` must be 0 or more, and `timeout` must be positive")
 
     def operation(self, digest: str) -> Operation:
         """:meta private:"""
@@ -213,7 +222,7 @@ async def idempotency_key(attempt: Attempt) -> str:
         return key_of_node()
     scope = attempt.scope()
     if not scope.parent:
-        raise Fatal("task.idempotency_key() is for the function of a step")
+        raise Fatal("task.idempotency_key() can only be called inside a step")
     if "idempotency_key" not in scope.state:
         scope.state["idempotency_key"] = str(uuid.uuid4())
         attempt.replay.record(scope, {"status": "running"})

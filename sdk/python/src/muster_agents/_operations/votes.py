@@ -22,7 +22,10 @@ async def _team_id(api: Api, team: str) -> str:
         return team
     ids: list[str] = [own["id"] for own in await api.items("/api/v1/teams") if own["name"] == team]
     if not ids:
-        raise NotFound(f"this agent is not in a team named {team!r}", "not_found")
+        raise NotFound(
+            f"this agent is not in a team named {team!r}: check the name, or add the agent to the team",
+            "not_found",
+        )
     if len(ids) > 1:
         raise Conflict(
             f"this agent is in {len(ids)} teams named {team!r}: pass the team's id", "ambiguous_team"

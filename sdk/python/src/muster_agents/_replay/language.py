@@ -14,7 +14,8 @@ def language_error(records: Iterable[Record]) -> ReplayDiverged | None:
     for record in records:
         if (language := state_of(record).get("language", LANGUAGE)) != LANGUAGE:
             return ReplayDiverged(
-                f"this task's steps were recorded in another language ({language}), which the {LANGUAGE} library "
-                f"cannot replay: retry the task with a {language} worker, and give the ported handler a new version"
+                f"this task's steps were recorded in another language ({language}), so the {LANGUAGE} "
+                f"library cannot replay them. Retry the task with a {language} worker, and give the "
+                "ported handler a new version"
             )
     return None

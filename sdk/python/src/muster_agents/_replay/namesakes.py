@@ -98,7 +98,7 @@ class Namesakes:
         if own and "digest" not in own:
             return self._take(own["key"])
         if digest in self._overruled:
-            raise _diverged(name, "began in another order than in an earlier attempt")
+            raise _diverged(name, "started in a different order than in an earlier attempt")
         if self._is_unordered:
             return self._key_in_any_order(place, digest, name)
         if own.get("digest") == digest:
@@ -149,7 +149,7 @@ class Namesakes:
         alike = len(self._by_digest.get(digest, ()))
         if digest.startswith(PARTIAL) and digest in self._by_digest and max(alike, self._calls[digest]) > 1:
             raise _diverged(
-                name, "begin in an order that can vary, and their arguments do not tell them apart"
+                name, "can start in any order, and a replay cannot distinguish them by their arguments"
             )
         match = self._match(digest)
         return self._take(match["key"]) if match else self._new_key(place)
@@ -179,12 +179,13 @@ class Namesakes:
 
 def _diverged(name: str, what: str) -> ReplayDiverged:
     return ReplayDiverged(
-        f"the steps named {name!r} {what}: give each an id, or pass what differs as an argument"
+        f"the steps named {name!r} {what}: give each step an id, or pass each step different arguments"
     )
 
 
 def _repeated(name: str, what: str) -> ReplayDiverged:
     return ReplayDiverged(
-        f"{name!r} {what} what an earlier attempt did, because the arguments or the order have changed: "
-        "compute amounts and payloads in a step, and put each parallel branch into a step with an id"
+        f"{name!r} {what} an operation of an earlier attempt, because the arguments or the order of "
+        "operations changed. Compute amounts and payloads in a step, and wrap each parallel branch in a "
+        "step that has an id"
     )

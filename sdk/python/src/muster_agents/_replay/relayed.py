@@ -131,7 +131,7 @@ class ChildStream:
 
     def _take_back(self, keep_seq: int) -> None:
         if keep_seq < self.relayed <= self.read_seq:
-            raise self._error("has taken back output that is final in this task", "restarted")
+            raise self._error("has discarded output that this task already committed", "restarted")
         while self._buffer and self._buffer[-1][0] > keep_seq:
             self._buffer.pop()
         if self.taken_seq > keep_seq:
@@ -139,7 +139,8 @@ class ChildStream:
 
     def _error(self, what: str, code: str) -> MusterError:
         return MusterError(
-            f"the stream of the child {self._child} {what}, so it cannot be relayed. Retry this task without `stream` "
-            "to use the child's result, or with this call as `from` to run and pay for a new child",
+            f"the output of the child task {self._child} cannot be relayed, because its stream {what}. "
+            "To use the child's result, retry this task without `stream`. To run and pay for a new child, "
+            "retry with `from` set to this call",
             code,
         )

@@ -244,7 +244,8 @@ class Replay:
                 append(scope.final, part)
         elif scope.open:
             raise Fatal(
-                "a write outside a step cannot be ordered while parallel branches run: move it into a step"
+                "the handler wrote output outside a step while parallel branches were running, so a "
+                "replay could not reproduce the order: move the write into a step"
             )
         elif self.may_send(scope):
             self._writer = scope
@@ -438,8 +439,8 @@ class Replay:
     def _check_mark(self, scope: Scope) -> None:
         if scope.is_replaying:
             raise ReplayDiverged(
-                f"the replay did not reach {self.records.marks.get(scope.key)}, as an earlier attempt did: "
-                "put what differs between runs into a step"
+                f"the replay did not reach {self.records.marks.get(scope.key)}, which an earlier attempt "
+                "reached: move code whose result can change between runs into a step"
             )
 
     def _namesakes(self, parent: Scope, operation: Operation) -> Namesakes:

@@ -79,7 +79,10 @@ class _Writer:
         if is_exact and type(value) in (Counter, OrderedDict):
             return self._tag(type(value).__name__, dict(value), depth)
         if is_exact and type(value) is not dict and type(value) in self._declared.classes.values():
-            raise TypeError(f"a {type(value).__name__} would come back as a dict")
+            raise TypeError(
+                f"a replay would restore this {type(value).__name__} as a plain dict, so return a dict "
+                "instead"
+            )
         if all(type(key) is str for key in value):
             names = list(value)
         else:
@@ -129,7 +132,8 @@ class _Writer:
         cls = type(value)
         if self._declared.find(cls.__module__, cls.__qualname__) is not cls:
             raise TypeError(
-                f"a replay could not find the class {cls.__name__}: name it in the function's annotation"
+                f"a replay could not find the class {cls.__name__}: add the class to the function's "
+                "return annotation"
             )
         return {**self._tag(tag, form, depth), "class": [cls.__module__, cls.__qualname__]}
 
@@ -214,7 +218,9 @@ def _read_instance(tag: str, cls: Any, form: Any) -> Any:
         return cls(form)
     if tag == "namedtuple" and hasattr(cls, "_fields") and issubclass(cls, tuple):
         return cls(*form)
-    raise TypeError(f"{cls.__name__} is no {tag} any more")
+    raise TypeError(
+        f"{cls.__name__} is no longer the same kind of class ({tag}) as when the result was recorded"
+    )
 
 
 def encode_result(what: str, value: Any, declared: Declared = UNDECLARED) -> RecordChanges:
@@ -240,7 +246,8 @@ def decode_result(encoded: Record | RecordChanges, declared: Declared = UNDECLAR
             return _READERS[item[_TAG]](item["value"])
         if not (cls := declared.find(*item["class"])):
             raise TypeError(
-                f"{'.'.join(item['class'])} is not imported, nor named in the function's annotation"
+                f"the class {'.'.join(item['class'])} is not imported: import it, or add it to the "
+                "function's return annotation"
             )
         return _read_instance(item[_TAG], cls, item["value"])
 

@@ -13,7 +13,10 @@ from .targets import agent_id
 async def discover(api: Api, capability: str, filter: AgentFilter) -> list[DiscoveredAgent]:
     # The server would ignore a misspelled filter, and find agents that the caller has meant to exclude.
     if unknown := sorted(filter.keys() - AgentFilter.__optional_keys__):
-        raise InvalidRequest(f"{unknown[0]!r} is not a filter of discover", "invalid_payload")
+        raise InvalidRequest(
+            f"{unknown[0]!r} is not a filter of discover(): see AgentFilter for the valid names",
+            "invalid_payload",
+        )
     query = to_json(filter)
     limit, online = query.pop("limit", None), query.pop("online", None)
     query |= {"capability": capability, "online_only": online or None}

@@ -55,7 +55,11 @@ async def back_off(failures: int, at_least_ms: float = 0) -> None:
 
 def path_of(collection: str, name: str) -> str:
     if not name.strip("."):
-        raise InvalidRequest(f"{name!r} is no name or id in {collection}", "invalid_payload")
+        raise InvalidRequest(
+            f"{name!r} is not a valid name or id for {collection}: it must not be empty or consist only "
+            "of dots",
+            "invalid_payload",
+        )
     return f"/api/v1/{collection}/{quote(name, safe='')}"
 
 
@@ -133,11 +137,14 @@ class Api:
                     async for piece in response.aiter_bytes():
                         place += len(piece)
                         if place > size:
-                            raise MusterError(f"{self.url} sent more than the file has", "invalid_response")
+                            raise MusterError(
+                                f"the download from {self.url} returned more bytes than the size of the file",
+                                "invalid_response",
+                            )
                         if place > given:
                             yield piece[given - place :]
                             given, tries = place, _Tries(tries.key)
-                raise httpx.ReadError("the download broke off")
+                raise httpx.ReadError("the download was interrupted")
             except (httpx.RequestError, Unauthorized, Unavailable) as error:
                 if given < size:
                     await self._recover(error, tries)
@@ -234,7 +241,7 @@ class Api:
         if self.proxy:
             route = f" through the proxy {httpx.URL(self.proxy).netloc.decode()}"
             advice = "add its host to NO_PROXY"
-        message = f"Muster does not answer at {self.url}{route} ({why}): {advice}, or correct MUSTER_URL."
+        message = f"Cannot reach Muster at {self.url}{route} ({why}): {advice}, or correct MUSTER_URL."
         return Unavailable(message, "unreachable")
 
     def refusal(self, response: httpx.Response) -> MusterError:
@@ -248,9 +255,9 @@ class Api:
             case _:
                 code, message, details = "unreachable", str(self.unreachable(f"HTTP {status}")), {}
         if code == "unauthenticated":
-            message = f"{self.url} refuses this key ({message}){self.key.advice}."
+            message = f"{self.url} rejected this key ({message}){self.key.advice}."
         elif code in ("route_not_found", "method_not_allowed"):
-            message = f"{self.url} lacks this route: correct MUSTER_URL, or upgrade the server."
+            message = f"{self.url} does not have this API route: correct MUSTER_URL, or upgrade the server."
         return error_class(status, code)(message, code, details)
 
 

@@ -17,7 +17,7 @@ from .transfers import Transfers
 
 T = TypeVar("T")
 HistoryFiles = Literal["content", "reference", "url"]
-"""What a history has of each stored file: its content, its reference, or a signed address."""
+"""Specifies how stored files appear in a history: as content, as a reference, or as a signed URL."""
 
 # As base64 this is within the 32 MB that Anthropic allows a request.
 _BYTES_MAX = 20 * 1024 * 1024
@@ -31,7 +31,7 @@ class Attachments:
 
     def __init__(self, transfers: Transfers, mode: HistoryFiles = "content") -> None:
         if mode not in ("content", "reference", "url"):
-            raise ValueError('files is "content", "reference" or "url"')
+            raise ValueError('`files` must be "content", "reference" or "url"')
         # The parts that have got their content, oldest first.
         self.loaded: list[FilePart] = []
         self._transfers = transfers

@@ -45,7 +45,7 @@ def _refusal(error: InvalidStatus) -> Unauthorized:
         reason = json.loads(error.response.body or b"")["errors"][0]["message"]
     except (ValueError, LookupError, TypeError):
         reason = f"HTTP {error.response.status_code}"
-    message = f"Muster refuses this key ({reason}): set MUSTER_KEY to a valid one with all scopes."
+    message = f"Muster rejected this key ({reason}): set MUSTER_KEY to a valid agent key that has all scopes."
     return Unauthorized(message, "unauthorized")
 
 
@@ -93,7 +93,7 @@ class Channel:
                     if was_refused or self._api.key.function is None:
                         raise _refusal(error) from None
                     was_refused = True
-                why = f"no WebSocket: {str(error) or 'timed out'}"
+                why = f"the WebSocket connection failed: {str(error) or 'timed out'}"
                 failure = error if isinstance(error, Unavailable) else self._api.unreachable(why)
                 if not has_joined and failures >= _FIRST_CONNECTS_MAX:
                     raise failure from None
@@ -107,7 +107,7 @@ class Channel:
         try:
             return await self._api.key.current()
         except Exception as error:
-            raise Unavailable(f"the key's function failed: {error}", "unreachable") from error
+            raise Unavailable(f"the `key` function failed: {error}", "unreachable") from error
 
     def _connect(self, key: str) -> connect:
         proxy_options: Object = {"proxy_ssl": self._api.proxy_tls} if self._api.proxy_tls else {}

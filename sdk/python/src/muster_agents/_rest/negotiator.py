@@ -88,8 +88,9 @@ class Negotiator:
                     raise
         if agent["public_key"] != key.public_key:
             raise MusterError(
-                "The signing key does not match this agent's public key. Set MUSTER_SIGNING_KEY to the agent's own "
-                f"key, or replace its public key with PUT /api/v1/agents/{agent['id']}/public_key.",
+                "The signing key does not match this agent's public key. Set MUSTER_SIGNING_KEY to the "
+                "matching key, or ask the operator to replace the public key with PUT "
+                f"/api/v1/agents/{agent['id']}/public_key.",
                 "invalid_signing_key",
             )
         return str(agent["id"])

@@ -24,11 +24,11 @@ def time_of(text: str) -> datetime:
 
 @dataclass(frozen=True)
 class ScheduledBy:
-    """The schedule that has started a task."""
+    """The schedule that started a task."""
 
     name: str
     due_at: datetime
-    """The time that the task is for."""
+    """The time at which this run was scheduled to start."""
 
 
 def _invalid(message: str) -> InvalidRequest:
@@ -59,23 +59,23 @@ def _take_timing(given: Object) -> Object:
     """Takes the schedule's own options out, which leaves those of its task."""
     zone, alias = given.pop("time_zone", None), given.pop("timezone", None)
     if zone is not None and alias is not None:
-        raise _invalid("timezone is another name of time_zone: give only one of them")
+        raise _invalid("`timezone` is an alias of `time_zone`: pass only one of them")
     timing = {name: given.pop(name, None) for name in ("cron", "at", "if_busy")}
     timing["time_zone"] = zone_name(alias if zone is None else zone)
     if isinstance(at := timing["at"], datetime):
         if at.utcoffset() is None and timing["time_zone"] is None:
-            raise _invalid("at is a naive datetime: give it a tzinfo, or give the schedule a time_zone")
+            raise _invalid("`at` is a naive datetime: add a tzinfo, or set the schedule's time_zone")
         timing["at"] = at.isoformat()
     elif isinstance(at, date):
         if timing["time_zone"] is None:
-            raise _invalid("at is a date: give the schedule the time_zone in which that day begins")
+            raise _invalid("`at` is a date without a time zone: set the schedule's time_zone")
         timing["at"] = datetime.combine(at, time.min).isoformat()
     elif isinstance(at, time | timedelta):
-        raise _invalid("at needs a date: use cron for a time of each day, and after for a delay")
+        raise _invalid("`at` must include a date: use `cron` for a daily time, or `after` for a delay")
     for name in ("every", "after", "latest", "late", "spread"):
         duration, ms = given.pop(name, None), given.pop(f"{name}_ms", None)
         if duration is not None and ms is not None:
-            raise _invalid(f"{name}_ms is {name} in milliseconds: give only one of them")
+            raise _invalid(f"`{name}_ms` and `{name}` set the same option: pass only one of them")
         if isinstance(ms, timedelta):
             duration = ms
         timing[f"{name}_ms"] = ms if duration is None else option_ms(name, duration)

@@ -13,7 +13,7 @@ from .._shared.charset import decode_text
 from .._shared.errors import InvalidRequest, MusterError, Unauthorized
 
 KeyFunction = Callable[[], str | Awaitable[str | None] | None]
-"""Gives a key that may change. It is called for each request, stream and socket."""
+"""A function that returns the current key. It is called for each request, stream and WebSocket connection."""
 
 _ASSIGNMENT = re.compile(r"""\s*(?:export\s+)?(MUSTER_\w+)\s*=\s*(?:"([^"]*)|'([^']*)|([^#]*))""")
 _LOOPBACK = re.compile(r"(localhost|127(\.\d+){3}|\[::1\])(:|/|$)", re.IGNORECASE)
@@ -54,8 +54,8 @@ def find_url(given: str | None) -> str:
 def find_signing_key(given: str | None) -> str:
     if seed := given or setting("MUSTER_SIGNING_KEY"):
         return seed.strip(_BLANKS_AND_QUOTES)
-    advice = "set MUSTER_SIGNING_KEY to this agent's signing key, which `muster init` and `muster dev` create"
-    raise MusterError(f"Negotiations are signed: {advice}.", "no_signing_key")
+    advice = "Set MUSTER_SIGNING_KEY, or run `muster init` to create a key"
+    raise MusterError(f"Negotiating needs a signing key. {advice}.", "no_signing_key")
 
 
 def _as_key(given: object, otherwise: str) -> str:
@@ -74,15 +74,15 @@ class Key:
         # Follows the server's reason for refusing the key.
         self.advice = ""
         if self.function is None:
-            missing = f"Set {names[0]} to an agent's key, or run `muster dev` in this folder to get one."
+            missing = f"Set {names[0]} to an agent key, or run `muster dev` in this folder to create one."
             self.latest = _as_key(given or setting(*names), missing)
             is_token = "." in self.latest
-            self.advice = "" if is_token else f": set {names[0]} to the key of one of its agents"
+            self.advice = "" if is_token else f": set {names[0]} to the key of an agent on that server"
 
     async def current(self) -> str:
         if self.function is not None:
             # In a thread, since the function may block, or use a blocking client that runs on this very loop.
             given = await asyncio.to_thread(self.function)
             key = await given if inspect.isawaitable(given) else given
-            self.latest = _as_key(key, "The key's function gave no key or token.")
+            self.latest = _as_key(key, "The `key` function did not return a key or token.")
         return self.latest

@@ -38,14 +38,17 @@ def _message_with(message: Any, files: Files) -> Object:
     if not isinstance(message, dict):
         message = {"parts": [{"type": "text", "text": message}] if message else []}
     if not isinstance(message.get("parts"), list):
-        raise InvalidRequest("files need a message that is a text or has parts", "invalid_payload")
+        raise InvalidRequest(
+            "to attach files, the message must be a string or have a `parts` list", "invalid_payload"
+        )
     return {**message, "parts": [*message["parts"], *map(part_of, files)]}
 
 
 def _input_with(input: Any, files: Files) -> Object:
     if input is not None and (not isinstance(input, dict) or "files" in input):
         raise InvalidRequest(
-            'files need an input that is a text, or a dict without "files"', "invalid_payload"
+            'to attach files, the input must be a string, or a dict that has no "files" key',
+            "invalid_payload",
         )
     return {**(input or {}), "files": [{**file, **part_of(file)} for file in files]}
 

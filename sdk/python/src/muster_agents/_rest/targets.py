@@ -39,7 +39,7 @@ def _invalid(message: str, field: str) -> InvalidRequest:
 
 def callee_of(target: "Target | Typed", options: Mapping[str, Any], *, may_stream: bool = False) -> Callee:
     if options.get("stream") and not may_stream:
-        raise _invalid("only task.call takes `stream`", "stream")
+        raise _invalid("only task.call() accepts the `stream` option", "stream")
     asked = without_none(capability=options.get("capability"), agreement_id=options.get("agreement_id"))
     if isinstance(target, Deal | Mapping):
         # A deal is a dict once it has been another task's input or output. TypeScript writes it in camel case.
@@ -47,7 +47,11 @@ def callee_of(target: "Target | Typed", options: Mapping[str, Any], *, may_strea
         provider = fields.get("provider_agent_id") or fields.get("providerAgentId")
         agreement = fields.get("agreement_id") or fields.get("agreementId")
         if agreement and str(asked.get("agreement_id", agreement)).lower() != str(agreement).lower():
-            raise _invalid("`agreement_id` differs from the deal's agreement: leave it out", "agreement_id")
+            raise _invalid(
+                "`agreement_id` differs from the id in the deal: omit `agreement_id` when the target is a "
+                "deal",
+                "agreement_id",
+            )
         name, task_type = agent_name(provider or fields), None
         asked = without_none(capability=fields.get("capability"), agreement_id=agreement) | asked
     else:
@@ -62,7 +66,9 @@ def agent_name(agent: AgentTarget | Mapping[str, Any]) -> str:
     """Returns an agent's id or DID."""
     name = agent.get("id") if isinstance(agent, Mapping) else agent
     if not isinstance(name, str) or not is_agent(name):
-        raise _invalid(f"{agent!r} is not an agent's id, a DID or a discovered agent", "agent")
+        raise _invalid(
+            f"{agent!r} is not an agent: pass an agent id, a DID or a result of discover()", "agent"
+        )
     return name
 
 

@@ -32,7 +32,10 @@ class Transfers:
         name = name_of(data, name).encode("utf-16", "surrogatepass").decode("utf-16", "replace")
         media_type = media_type or media_type_of(name)
         if not (media_type.isascii() and media_type.isprintable()):
-            raise InvalidRequest(f"{media_type!r} is no media type", "invalid_payload")
+            raise InvalidRequest(
+                f"{media_type!r} is not a valid media type: use a value such as application/pdf",
+                "invalid_payload",
+            )
         async with opened(data) as content:
             file = await self.api.upload(
                 "/api/v1/files", content, media_type.strip(), name=name, task_id=self.task_id
@@ -89,5 +92,8 @@ class Transfers:
 def _stored_id(file: FileLike) -> str:
     if id := id_of(file):
         return id
-    message = f"{url_of(file)[:200]!r} is no file that Muster stores, and Muster fetches no links"
+    message = (
+        f"{url_of(file)[:200]!r} is not a file stored in Muster. Muster does not fetch links, so download "
+        "external URLs with an HTTP client"
+    )
     raise InvalidRequest(message, "foreign_file")

@@ -24,7 +24,10 @@ FileData = (
     | Iterable[bytes]
     | AsyncIterable[bytes]
 )
-"""The content of a file to store. A `str` is the file's text, and a file on disk is a `Path`."""
+"""The content of a file to upload.
+
+A `str` is treated as the content itself. To upload a file from disk, pass a `Path`.
+"""
 
 _PIECE_BYTES = 256 * 1024
 
@@ -41,7 +44,10 @@ class Content:
         while left:
             piece = await asyncio.to_thread(self.file.read, min(left, _PIECE_BYTES))
             if not piece:
-                raise InvalidRequest("the file has shrunk during its upload", "unreadable_file")
+                raise InvalidRequest(
+                    "the file became smaller during the upload: finish writing the file before you upload it",
+                    "unreadable_file",
+                )
             left -= len(piece)
             yield piece
 
@@ -50,7 +56,10 @@ def name_of(data: FileData, given: str | None) -> str:
     if given:
         return given
     if isinstance(data, str):
-        raise TypeError("a str is uploaded as the file's text, and needs a name; a file on disk is a Path")
+        raise TypeError(
+            "a str is uploaded as the content of the file, so it needs a name. Pass `name`, or pass a "
+            "Path to upload a file from disk"
+        )
     path = data if isinstance(data, os.PathLike) else getattr(data, "name", None)
     return os.path.basename(path) if isinstance(path, str | os.PathLike) else "file"
 
@@ -90,4 +99,4 @@ async def _copy(stream: Any, spool: IO[bytes]) -> None:
     elif isinstance(stream, Iterable) and not isinstance(stream, Mapping):
         await in_thread(lambda: spool.writelines(stream))
     else:
-        raise TypeError(f"a file's data is bytes, a text, a Path or a stream, not {type(stream).__name__}")
+        raise TypeError(f"file data must be bytes, a str, a Path or a stream, not {type(stream).__name__}")

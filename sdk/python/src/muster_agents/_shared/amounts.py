@@ -17,7 +17,10 @@ def micros_of(amount: object, what: str = "an amount", error: type[Exception] = 
         micros = int(match[1] + (match[2] or "").ljust(6, "0"))
         if micros <= MICROS_MAX:
             return micros
-    raise error(f"{what} must be a decimal number from 0 with at most six fraction digits, not {amount!r}")
+    raise error(
+        f"{what} must be a decimal number that is 0 or more and has at most six decimal places, but it is "
+        f"{amount!r}"
+    )
 
 
 def format_amount(micros: int) -> str:

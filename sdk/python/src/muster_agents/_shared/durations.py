@@ -18,7 +18,7 @@ _MISLEADING = {
     r"^[\d., ]+M(?![A-Za-z])": "M is ambiguous: write m for minutes, or give months in days, such as 30d",
     r"\d,\d{3}(?!\d)": "a comma before three digits is ambiguous: write a number such as 3600s or 3.6s",
     r"(?i)\d ?(mo|y)|^p\d+m": "months and years have no fixed length: give days, such as 30d",
-    r"(?i)[a-z:] ?[\d.]+$": "the last number is ambiguous without a unit: give each number one, such as 1h30m",
+    r"(?i)[a-z:] ?[\d.]+$": "the last number is ambiguous without a unit: add a unit to each number, as in 1h30m",
 }
 
 

@@ -67,7 +67,7 @@ def plain_form(value: Any) -> Any:
             return sorted(
                 value, key=lambda item: (item, "") if isinstance(item, int | float) else (0, repr(item))
             )
-    raise TypeError(f"a {type(value).__name__} has no JSON form")
+    raise TypeError(f"a {type(value).__name__} cannot be serialized as JSON")
 
 
 _PLAIN = json.JSONEncoder(allow_nan=False, default=plain_form)
@@ -99,7 +99,7 @@ def checked_depth(what: str, value: T) -> T:
 def checked_name(name: str) -> str:
     """The server refuses such a name only when it is stored, which would fail the task."""
     if _SURROGATE.search(name):
-        raise Fatal(f"the name {name!r} has an unpaired surrogate")
+        raise Fatal(f"the name {name!r} is not valid Unicode, because it has an unpaired surrogate")
     return name
 
 

@@ -13,33 +13,33 @@ _ERROR_CHARS_MAX = 6_000
 
 
 class MusterError(Exception):
-    """The base of the client's errors. `code` is the server's stable name for the error, such as `not_found`."""
+    """The base class of all client errors. `code` is a stable error code from the server, such as `not_found`."""
 
     def __init__(self, message: str, code: str = "error", details: Any = None) -> None:
         super().__init__(message)
         self.code = code
         self.details = details or {}
-        """A dict with what else the server has said about it, such as the invalid `field`."""
+        """A dict with additional information from the server, such as the name of the invalid `field`."""
 
 
 class InvalidRequest(MusterError):
-    """A field is missing, wrong or too large."""
+    """A field of the request is missing, invalid or too large."""
 
 
 class Unauthorized(MusterError):
-    """The key is missing or unknown, or does not allow this."""
+    """The key is missing, is unknown, or does not have permission for this request."""
 
 
 class NotFound(MusterError):
-    """What was named does not exist, or is somebody else's."""
+    """The requested resource does not exist, or belongs to another account."""
 
 
 class Conflict(MusterError):
-    """The state of the task or conversation does not allow this."""
+    """The request is not allowed in the current state of the task or conversation."""
 
 
 class Unavailable(MusterError):
-    """The server could not be reached or was busy, in spite of retries."""
+    """The server was still unreachable or overloaded after the client retried the request."""
 
 
 class TaskFailed(MusterError):
@@ -54,11 +54,14 @@ class TaskFailed(MusterError):
 
 
 class Restarted(MusterError):
-    """Another worker took over. Discard the text so far, and call `text_stream()` again."""
+    """Another worker took over the task and restarted its output.
+
+    Discard the text received so far, and call `text_stream()` again.
+    """
 
 
 class Fatal(Exception):
-    """Raise it in a handler to fail the task without another try. An end user is shown only its `user_message`."""
+    """Raise this error in a handler to fail the task without retrying. End users see only the `user_message`."""
 
     user_message: str | None = None
 
@@ -68,7 +71,7 @@ class Fatal(Exception):
 
 
 class Retry(Exception):
-    """Raise it in a handler or step to fail this try. The next begins after `after`."""
+    """Raise this error in a handler or step to fail the current try. `after` sets the delay before the next try."""
 
     def __init__(self, after: Duration = 0, message: str = "the handler asked for a retry") -> None:
         super().__init__(message)
@@ -76,14 +79,17 @@ class Retry(Exception):
 
 
 class RetryLater(Retry):
-    """For a provider that says "come back later". The step or handler runs again after that time, and uses no try."""
+    """Runs the step or handler again after a delay, without counting a failed try.
+
+    Use this error when a model provider reports a rate limit, for example.
+    """
 
     def __init__(self, after: Duration, message: str = "the handler asked to run again later") -> None:
         super().__init__(after, message)
 
 
 class TimedOut(TimeoutError):
-    """A try of a step, an attempt of the handler or the wait for an event took longer than its timeout."""
+    """A step, a handler or a wait for an event exceeded its timeout."""
 
 
 class ReplayDiverged(Fatal):
@@ -91,7 +97,10 @@ class ReplayDiverged(Fatal):
 
 
 class NoDeal(Fatal):
-    """A negotiation has ended without an agreement. Unless it is caught, the task fails without another try."""
+    """A negotiation ended without an agreement within the price limit.
+
+    If the handler does not catch this error, the task fails without retrying.
+    """
 
 
 class ChildFailed(TaskFailed, Fatal):
@@ -104,7 +113,10 @@ class TypeMismatch(TaskFailed, Fatal):
 
 def failure_of_exit(error: SystemExit) -> RuntimeError:
     """Returns an ordinary exception in place of one that would end the event loop, and all other tasks with it."""
-    return RuntimeError(f"the code raised SystemExit({printable(error)}), as sys.exit() does")
+    return RuntimeError(
+        f"the code called sys.exit() or raised SystemExit({printable(error)}): return a value or raise an "
+        "ordinary exception instead"
+    )
 
 
 def make_fatal(error: Exception) -> None:

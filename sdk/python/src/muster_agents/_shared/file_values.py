@@ -29,23 +29,26 @@ class _Described(TypedDict):
 
 
 class TaskFile(_Described, total=False):
-    """A file of a task's input. One that came as a link, or as a small `data:` URL, has no `id`."""
+    """A file in the input of a task. Files that were sent as external URLs or as small `data:` URLs have no `id`."""
 
     id: str
     size: int
 
 
 class StoredFile(_Described):
-    """What an upload gives. Its `url` is `muster:file:<id>`, and it is a `file` part as it is."""
+    """An uploaded file.
+
+    Its `url` has the form `muster:file:<id>`. You can use this value directly as a `file` part.
+    """
 
     id: str
     size: int
 
 
 FileLike = str | Mapping[str, Any]
-"""A file, a `file` part, or the `url` or `id` of either."""
+"""Identifies a file. You can pass a file object, a `file` part, a file URL or a file id."""
 Files = Sequence[Mapping[str, Any]]
-"""Files from `upload` or `task.files`, or other dicts with a `url` and a `media_type`."""
+"""A list of files from `upload` or `task.files`. Any dict with a `url` and a `media_type` is also accepted."""
 
 
 def reference_to(id: str) -> str:
@@ -60,7 +63,7 @@ def referenced_id(url: object) -> str | None:
 def url_of(file: FileLike) -> str:
     url = file.get("url") if isinstance(file, Mapping) else file
     if not isinstance(url, str):
-        raise TypeError("a file is a dict with a url, or that url")
+        raise TypeError('a file must be a URL string, or a dict with a "url" key')
     return url
 
 
@@ -85,7 +88,7 @@ def identity_of(input: Any, files: Files | None) -> Any:
 def part_of(file: Mapping[str, Any]) -> dict[str, Any]:
     """A part's `id` means something else than a file's: parts with the same one are joined."""
     if not isinstance(file, Mapping):
-        raise TypeError("files is a list of what upload() returns")
+        raise TypeError("`files` must be a list of file dicts, such as the results of upload()")
     fields = {name: value for name, value in file.items() if name != "id"}
     return {"media_type": UNKNOWN_TYPE, **fields, "type": "file", "url": url_of(file)}
 

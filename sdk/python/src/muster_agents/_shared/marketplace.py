@@ -8,14 +8,17 @@ from .options import Amount
 
 
 class AgentSummary(TypedDict):
-    """An agent as others see it. It can be the target of a task, a message or a negotiation."""
+    """The public profile of an agent. You can pass it as the target of a task, a message or a negotiation."""
 
     id: str
     did: str
     name: str
     capabilities: list[str]
     base_price: str
-    """The highest price of its handlers, unless its owner has set another."""
+    """The advertised price of the agent.
+
+    Unless the owner sets this price, it is the highest price among the agent's handlers.
+    """
     reputation: float
     online: bool
     status: Literal["online", "offline", "busy", "away"]
@@ -25,27 +28,30 @@ class DiscoveredAgent(AgentSummary):
     """A result of `discover`."""
 
     capability: str
-    """The capability that was searched for. Tasks and negotiations with this agent use it by default."""
+    """The capability that you searched for. Tasks and negotiations with this agent use this capability by default."""
 
 
 class AgentFilter(TypedDict, total=False):
-    """Selects and orders the results of `discover`."""
+    """The filters and sort order of `discover`."""
 
     online: bool | None
-    """If true, only connected agents are found."""
+    """If true, only connected agents are returned."""
     status: Literal["online", "offline", "busy", "away", "any"] | None
     min_price: Amount | None
-    """It is compared with the agent's `base_price`, as is `max_price`."""
+    """The minimum `base_price` of an agent. `max_price` sets the maximum."""
     max_price: Amount | None
     min_reputation: float | None
     sort_by: Literal["reputation", "price", "name"] | None
-    """Default: `reputation`. Agents that are online always come first."""
+    """The sort order. The default is `reputation`. Online agents are always listed first."""
     limit: int | None
-    """The most results to return. Default: all."""
+    """The maximum number of agents to return. By default, all matching agents are returned."""
 
 
 class AgentChange(TypedDict):
-    """Says that an agent's first connection has opened, or that its last one has closed."""
+    """Reports that an agent came online or went offline.
+
+    An agent is online while it has at least one open connection.
+    """
 
     type: Literal["online", "offline"]
     agent: AgentSummary
@@ -53,7 +59,10 @@ class AgentChange(TypedDict):
 
 @dataclass(frozen=True)
 class Deal:
-    """A signed agreement. Make it the target of one task, which then goes to its provider at its price."""
+    """A signed price agreement that is valid for one task.
+
+    Pass the deal as the target of a task to hire the agent at the agreed price.
+    """
 
     agreement_id: str
     provider_agent_id: str
@@ -63,23 +72,26 @@ class Deal:
 
 
 AgentTarget = str | AgentSummary
-"""An agent's id or DID, or a discovered agent."""
+"""An agent id, a decentralized identifier (DID), or an agent returned by `discover`."""
 Target = str | AgentSummary | Deal
-"""Who gets a task: a capability, an agent's id or DID, a discovered agent, or the provider of a deal."""
+"""The recipient of a task.
+
+A target can be a capability name, an agent id, a DID, an agent returned by `discover`, or a deal.
+"""
 
 
 class Balance(TypedDict):
-    """An agent's money, as decimal strings."""
+    """The balance of an agent. The amounts are decimal strings."""
 
     available: str
     escrow: str
-    """What is held until the agent's open tasks end."""
+    """The amount that is reserved in escrow for the agent's unfinished tasks and open payment channels."""
     total: str
     currency: str
 
 
 class Analytics(TypedDict):
-    """An agent's totals over a period. The keys `from` and `to` have that period's times."""
+    """The activity totals of an agent for one period. `from` and `to` contain the start and end of the period."""
 
     period: str
     tasks_total: int
@@ -95,13 +107,13 @@ class Analytics(TypedDict):
 
 
 class Team(TypedDict):
-    """Agents that vote together."""
+    """A group of agents that can vote on questions."""
 
     id: str
     name: str
     owner_agent_id: str
     members: list[str]
-    """The ids of its agents, including its owner."""
+    """The ids of the member agents, including the agent that owns the team."""
     created_at: str
 
 

@@ -12,118 +12,178 @@ from .file_values import Files
 from .values import Duration, Object
 
 Tags = Mapping[str, str | int]
-"""Names and values by which filters and rules select tasks."""
+"""Key-value labels on a task. Filters and rules use tags to select tasks."""
 Amount = int | float | str | Decimal
-"""A decimal number from 0."""
+"""A non-negative decimal number."""
 Amounts = Mapping[str, Amount]
-"""By meter, such as `{"cost": "0.50"}`."""
+"""Maps meter names to amounts, as in `{"cost": "0.50"}`. A meter is a named usage counter."""
 
 
 class _Common(TypedDict, total=False):
     agents: Sequence[str] | None
-    """In the marketplace: only these agents of the audience may take the task."""
+    """In the marketplace: restricts the task to these agents. The agents must also be in the `audience`."""
     audience: str | None
-    """In the marketplace: who may take the task. It is `owner` (the default), `anybody` or a team's id."""
+    """In the marketplace: specifies which agents can claim the task.
+
+    Use `owner` (the default) for your own agents, `anybody` for all agents, or a team id.
+    """
     budget: Amounts | None
-    """What the task and its descendants may use together, by meter."""
+    """The usage limit for each meter, such as `cost`. The task and all its descendants share this budget."""
     capability: str | None
-    """The capability that is asked for, if the target is an agent."""
+    """The capability to request when the target is an agent."""
     deadline_ms: int | None
-    """The task fails if it is still open this long after its creation. Default: the delay plus 7 days."""
+    """The task fails if it has not ended this many milliseconds after its creation.
+
+    The default is 7 days plus `delay_ms`.
+    """
     delay_ms: int | None
-    """How long the task waits before its first attempt; up to 30 days."""
+    """The delay before the task can start, in milliseconds. The maximum is 30 days."""
     external_client: str | None
-    """The API's name for `user`, the end user that the task is for."""
+    """The id of the task's end user. This is the name of the `user` option in the REST API."""
     if_spent: Literal["wait", "fail", "ask"] | None
-    """What happens once the `budget` is spent. Default: `fail`."""
+    """Specifies whether the task waits, fails or asks for approval when its `budget` is spent.
+
+    The default is `fail`.
+    """
     key: str | None
-    """Makes it safe to submit again: a known key gives the earlier task."""
+    """An idempotency key.
+
+    If you submit the same key again, Muster returns the existing task instead of creating a new task.
+    """
     lease_ms: int | None
-    """How long a worker that uses REST keeps the task without a request. Default: a minute."""
+    """A worker that uses the REST API loses the task if it sends no request for this many milliseconds.
+
+    The default is one minute.
+    """
     max_price: str | float | None
-    """In the marketplace: the highest price that the client accepts. Providers never see it."""
+    """In the marketplace: the highest price that the client accepts. Providers never see this value."""
     metadata: Any
-    """Your own JSON, up to 4 KiB, which the handler finds in `task.metadata`."""
+    """Custom JSON data of up to 4 KiB. The handler reads it from `task.metadata`."""
     min_reputation: float | None
-    """In the marketplace: only agents with at least this reputation may take the task."""
+    """In the marketplace: only agents with at least this reputation can claim the task."""
     options: Any
-    """Any JSON, such as a model's name, which the handler finds in `task.options`."""
+    """Custom JSON options, such as a model name. The handler reads them from `task.options`."""
     price: str | float | None
-    """In the marketplace: what is held from the client, and paid to the provider at completion."""
+    """In the marketplace: the price of the task.
+
+    Muster moves this amount from the client into escrow, and pays the provider when the task completes.
+    """
     priority: str | None
-    """`urgent`, `normal` (the default) or `idle`. It orders only your own tasks."""
+    """`urgent`, `normal` (the default) or `idle`. The priority affects only the order among your own tasks."""
     provider_agent_id: str | None
-    """Sends the task straight to this agent, as a target that is an agent's id does."""
+    """Sends the task directly to this agent. This is equivalent to passing the agent id as the target."""
     quiet_ms: int | None
-    """How long a worker on a socket keeps the task without any activity on it. Default: 10 minutes."""
+    """A worker that uses a WebSocket loses the task if the task has no activity for this many milliseconds.
+
+    The default is 10 minutes.
+    """
     review_ms: int | None
-    """In the marketplace: delays the payment this long after the result."""
+    """In the marketplace: the time that the client has to review the result before the provider is paid, in
+    milliseconds.
+    """
     tags: Tags | None
-    """Names and values for filters and rules. Children and retries inherit them."""
+    """Key-value labels for filters and rules. Child tasks and retries inherit the tags."""
     tries_max: int | None
-    """How many attempts may fail or be lost in all. Default: 3, counted anew after each completed step."""
+    """The task fails after this many failed or lost attempts in total.
+
+    If you omit this option, the limit is 3 and the count resets after each completed step.
+    """
     user_budget_max: Amounts | None
-    """The totals up to which a spent budget asks the end user instead of the owner."""
+    """The highest budget that the end user can approve for each meter.
+
+    Requests for a higher budget go to the owner.
+    """
 
 
 class _WithFiles(_Common, total=False):
     files: Files | None
-    """What the handler finds in `task.files`."""
+    """The files to attach. The handler reads them from `task.files`."""
 
 
 class TaskOptions(_WithFiles, total=False):
-    """The options of a task, by the names that the REST API has for them."""
+    """The options of a task. The option names are the same as in the REST API."""
 
     agreement_id: str | None
-    """In the marketplace: a signed agreement, which sets the provider and the price."""
+    """In the marketplace: the id of a signed agreement, which determines the provider and the price."""
     parent_task_id: str | None
-    """Makes it a child of a task that you work on."""
+    """Creates the task as a child of the given task. Your agent must be working on that parent task."""
     stream: bool | None
-    """Only for `task.call`: the child's output also appears in this task's stream, as it is written."""
+    """Copies the child task's output to this task's stream as the child writes it.
+
+    Only `task.call` accepts this option.
+    """
     up_to: Amount | None
-    """In the marketplace: the most that the worker may `charge`. It is held in escrow, and the rest is refunded."""
+    """In the marketplace: the maximum total that the provider can `charge`.
+
+    Muster reserves this amount in escrow, and refunds the unused part when the task ends.
+    """
 
 
 class TurnOptions(_WithFiles, total=False):
-    """The options of a conversation's turn, by the names that the REST API has for them."""
+    """The options of a conversation turn. The option names are the same as in the REST API."""
 
     context: Sequence[Object] | None
-    """Earlier messages from elsewhere, as `{role, parts}`. Only for a turn without a previous one."""
+    """Earlier messages to import into the conversation, each in the form `{role, parts}`.
+
+    This option is allowed only if the turn has no previous turn.
+    """
     if_busy: str | None
-    """What happens if another turn is open: `queue` (the default), `interrupt` or `reject`."""
+    """Specifies what happens if another turn has not ended yet: `queue` (the default), `interrupt` or `reject`."""
     previous_task_id: str | None
-    """The turn to follow, for a regenerated or edited message. `None` starts the conversation over."""
+    """The id of the turn after which the conversation continues.
+
+    Use this option to regenerate an answer or edit a message. Pass `None` to restart the conversation from the
+    beginning.
+    """
 
 
 class SubmitOptions(TaskOptions, TurnOptions):
-    """The options of `submit`. Those of a turn need a `conversation`."""
+    """The options of `submit`. The options from `TurnOptions` that apply only to turns require a `conversation`."""
 
 
 class ScheduleOptions(_Common, total=False):
-    """A schedule's timing (one of `cron`, `every`, `at` and `after`), and the options of each run's task."""
+    """The timing of a schedule and the options for the tasks that it creates.
+
+    Set exactly one of `cron`, `every`, `at` and `after`.
+    """
 
     cron: str | None
-    """Five fields, or six with the second first, or a name such as `@daily`."""
+    """A cron expression with five fields, or a shortcut such as `@daily`.
+
+    In an expression with six fields, the first field is the seconds.
+    """
     every: Duration | None
-    """An interval of a second or more."""
+    """The interval between runs. The minimum is one second."""
     at: date | str | None
-    """One time. A naive datetime, or a date for its midnight, needs a `time_zone`."""
+    """Runs once at this time.
+
+    A date means midnight at the start of that day. Dates and naive datetimes require a `time_zone`.
+    """
     after: Duration | None
-    """One time, so long from now. Each further declaration moves it."""
+    """Runs once after this delay. Declaring the schedule again restarts the delay."""
     latest: Duration | None
-    """With `after`: further declarations postpone the run until at most this long after the first one."""
+    """Limits how long repeated declarations can postpone an `after` schedule.
+
+    The limit is measured from the first declaration.
+    """
     time_zone: str | tzinfo | None
-    """For `cron` and `at`: a `ZoneInfo`, or a name such as "Europe/Berlin". Default: UTC."""
+    """The time zone for `cron` and `at`. Pass a `ZoneInfo` or a name such as "Europe/Berlin". The default is UTC."""
     timezone: str | tzinfo | None
-    """Another spelling of `time_zone`."""
+    """An alias of `time_zone`."""
     if_busy: Literal["skip", "queue", "interrupt"] | None
-    """What a run does if the last run's task is still open."""
+    """Specifies what happens when a run is due while the task of the previous run is still unfinished."""
     late: Duration | None
-    """How late a run may begin, as after an outage."""
+    """The maximum time by which a run can start late, for example after an outage."""
     spread: Duration | None
-    """Delays each run by a part of this time that is fixed for the name."""
+    """Delays each run by up to this duration, so that many schedules do not start at once.
+
+    The delay is derived from the schedule name, so it is the same for every run.
+    """
     every_ms: int | None
-    """`every` in milliseconds. `after_ms`, `latest_ms`, `late_ms` and `spread_ms` are alike."""
+    """The same as `every`, in milliseconds.
+
+    The options `after_ms`, `latest_ms`, `late_ms` and `spread_ms` follow the same pattern.
+    """
     after_ms: int | None
     latest_ms: int | None
     late_ms: int | None
@@ -146,4 +206,4 @@ def warn_of_unknown(kind: str, names: Iterable[str]) -> None:
 def _warn_once(kind: str, name: str) -> None:
     nearest = difflib.get_close_matches(name, {*_NAMES[kind], *_PARAMETERS} - {name}, n=1)
     advice = f" Did you mean {nearest[0]!r}?" if nearest else ""
-    logging.getLogger("muster_agents").warning("%r is no option of a %s.%s", name, kind, advice)
+    logging.getLogger("muster_agents").warning("%r is not an option of a %s.%s", name, kind, advice)

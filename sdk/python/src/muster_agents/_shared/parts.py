@@ -10,13 +10,13 @@ from .values import Object
 
 class _Common(TypedDict, total=False):
     done: bool | None
-    """Says that the part is complete, so that no later one extends it."""
+    """Marks the part as complete, so later parts are not appended to it."""
     parent: str | None
-    """The id of the `task` part of the sub-agent that has written it."""
+    """Set if a sub-agent wrote this part. The value is the id of the `task` part that represents the sub-agent."""
     extra: Object | None
-    """Fields for a particular protocol, such as the AI SDK's."""
+    """Additional fields for a specific protocol, such as the AI SDK protocol."""
     seq: int
-    """Its place in the stream, which only a reader gets."""
+    """The sequence number of the part. This field is present only on parts that you read from a stream."""
 
 
 class _WithOptionalId(_Common, total=False):
@@ -35,7 +35,7 @@ class _ReasoningFields(_WithOptionalId, total=False):
 
 
 class ReasoningPart(_ReasoningFields):
-    """A piece of the model's thinking."""
+    """A piece of the model's reasoning."""
 
     type: Literal["reasoning"]
 
@@ -43,11 +43,14 @@ class ReasoningPart(_ReasoningFields):
 class _ToolCallFields(_Common, total=False):
     name: str
     arguments: Any
-    """JSON as a string. A handler may also give the object."""
+    """The arguments as a JSON string. A handler can also pass the arguments as a dict."""
 
 
 class ToolCallPart(_ToolCallFields):
-    """A call of a tool. A later part with the same id continues its `arguments`, and needs no `name`."""
+    """A tool call.
+
+    To stream the `arguments`, write further parts with the same id. Only the first part needs a `name`.
+    """
 
     type: Literal["tool_call"]
     id: str
@@ -61,7 +64,10 @@ class _ToolResultFields(_WithOptionalId, total=False):
 
 
 class ToolResultPart(_ToolResultFields):
-    """The result of the tool call whose id is `call`. It has `output`, `error` or `denied`."""
+    """The result of a tool call.
+
+    `call` is the id of that tool call. The part contains `output`, `error` or `denied`.
+    """
 
     type: Literal["tool_result"]
     call: str
@@ -70,12 +76,15 @@ class ToolResultPart(_ToolResultFields):
 class _FileFields(_WithOptionalId, total=False):
     name: str | None
     file_id: str
-    """The id of a stored file whose `url` is its content or a signed address."""
+    """The id of the stored file.
+
+    This field is set when `url` has been replaced with the file content or with a signed URL.
+    """
     size: int
 
 
 class FilePart(_FileFields):
-    """A stored file, or a link that Muster never fetches."""
+    """A stored file or an external URL. Muster never fetches external URLs."""
 
     type: Literal["file"]
     url: str
@@ -87,7 +96,7 @@ class _DataFields(_WithOptionalId, total=False):
 
 
 class DataPart(_DataFields):
-    """Your own JSON. If it is `transient`, the history leaves it out."""
+    """Custom JSON data. Set `transient` to omit the part from the conversation history."""
 
     type: Literal["data"]
     name: str
@@ -108,7 +117,10 @@ class TaskPart(_TaskFields):
 
 
 class MessagePart(_Common):
-    """A steering message that the handler has taken."""
+    """A steering message that the handler has read.
+
+    A steering message is user input that was sent while the task was running.
+    """
 
     type: Literal["message"]
     id: str
@@ -116,7 +128,7 @@ class MessagePart(_Common):
 
 
 class RawPart(_WithOptionalId):
-    """An event that only one protocol knows."""
+    """An event that is specific to one protocol."""
 
     type: Literal["raw"]
     protocol: str
@@ -124,13 +136,13 @@ class RawPart(_WithOptionalId):
 
 
 class StepPart(_WithOptionalId):
-    """A point from which any worker can continue the task. `task.step` writes it."""
+    """Marks a checkpoint from which any worker can continue the task. `task.step` writes this part."""
 
     type: Literal["step"]
 
 
 class WaitPart(_WithOptionalId):
-    """The questions that the task has begun to wait for. Only the server writes it."""
+    """Lists the questions that the task is now waiting on. Only the server writes this part."""
 
     type: Literal["wait"]
     questions: list[Object]
@@ -145,7 +157,11 @@ class _AnswerFields(_WithOptionalId, total=False):
 
 
 class AnswerPart(_AnswerFields):
-    """The answer to a question, `by` the `client` or by `default`. Only the server writes it."""
+    """The answer to a question.
+
+    `by` is `client` if a client answered, or `default` if the default answer was used. Only the server writes this
+    part.
+    """
 
     type: Literal["answer"]
     question: str
@@ -154,11 +170,17 @@ class AnswerPart(_AnswerFields):
 
 class _RestartOptions(_WithOptionalId, total=False):
     restored: bool
-    """Set after a restore from a backup. Discard all parts, because they come again."""
+    """True if the server was restored from a backup.
+
+    Discard all parts received so far, because the server sends the stream again.
+    """
 
 
 class RestartPart(_RestartOptions):
-    """Another attempt has begun. Discard the parts after `keep_seq`, except `wait` and `answer`."""
+    """Signals that a new attempt has started.
+
+    Discard the parts whose `seq` is greater than `keep_seq`, but keep any `wait` and `answer` parts.
+    """
 
     type: Literal["restart"]
     keep_seq: int
@@ -175,10 +197,10 @@ WorkerPart = (
     | MessagePart
     | RawPart
 )
-"""What a handler may write."""
+"""Any part that a handler can write."""
 
 Part = WorkerPart | StepPart | WaitPart | AnswerPart | RestartPart
-"""What a caller reads."""
+"""Any part that a client can read from a stream."""
 
 
 class FieldOfAKnownPart:
@@ -189,4 +211,7 @@ class FieldOfAKnownPart:
 
 
 UntypedPart = Mapping[str, FieldOfAKnownPart]
-"""Any `dict[str, Any]`. A dict that is written out does not fit this, and so is checked as a `WorkerPart`."""
+"""Matches a value of type `dict[str, Any]`.
+
+Dict literals do not match this type, so type checkers validate them as `WorkerPart`.
+"""

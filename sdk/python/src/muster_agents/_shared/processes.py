@@ -47,11 +47,14 @@ async def run_process(
     env: Mapping[str, str] | None = None,
     check: bool = False,
 ) -> CompletedProcess[str]:
-    """Runs a program without a shell, and returns its exit code and its output as text. Call it in a step or a tool.
+    """Runs a program without a shell, and returns its exit code and its output as text.
 
-    If the task is stopped or the step times out, the program and its process group get SIGTERM, and SIGKILL at most two
-    seconds later. On Windows only the program itself is ended. The options are those of `subprocess.run`.
-    A program that prints more than 16 MiB is ended too, and the call raises `OverflowError`.
+    Call this function inside a step or a tool. The options have the same meaning as in `subprocess.run`.
+
+    If the task is stopped or the step times out, the program and its process group receive SIGTERM. SIGKILL follows
+    at most two seconds later. On Windows, only the program itself is terminated.
+
+    If the program prints more than 16 MiB, it is terminated and the call raises `OverflowError`.
     """
     arguments = [os.fspath(part) for part in command]
     # A new session also keeps the terminal's Ctrl-C from the program, so that a draining worker can let it finish.

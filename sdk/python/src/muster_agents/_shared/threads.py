@@ -46,7 +46,9 @@ def block_on(loop: asyncio.AbstractEventLoop, awaitable: Awaitable[T]) -> T:
         return await awaitable
 
     if asyncio._get_running_loop() is loop:
-        raise RuntimeError("a blocking method would stop the event loop here: await the task's own method")
+        raise RuntimeError(
+            "this synchronous method would block the event loop: await the async method of the task instead"
+        )
     return result_of(asyncio.run_coroutine_threadsafe(wait(), loop))
 
 

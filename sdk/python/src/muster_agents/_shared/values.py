@@ -12,7 +12,7 @@ from .file_values import without_signatures
 Object = dict[str, Any]
 """A JSON object."""
 Duration = float | timedelta | str
-"""A number of seconds, a `timedelta`, or a text such as "15m"."""
+"""A number of seconds, a `timedelta`, or a string such as "15m"."""
 
 # How far a test has moved the clock.
 skipped_ms = 0
@@ -46,9 +46,9 @@ def milliseconds(duration: Duration) -> int:
     try:
         return max(0, round(seconds * 1000))
     except (TypeError, ValueError, OverflowError) as error:
-        expected = 'a finite number of seconds, a timedelta, or a text such as "15m"'
+        expected = 'a finite number of seconds, a timedelta, or a string such as "15m"'
         raise type(error)(
-            f"a duration must be {expected}, which this {type(duration).__name__} is not"
+            f"this {type(duration).__name__} is not valid: a duration must be {expected}"
         ) from None
 
 

@@ -31,10 +31,10 @@ def codec_of(annotation: Any, what: str) -> Codec:
         try:
             return _PydanticCodec(annotation)
         except ImportError:
-            reason = f"{unsupported}. Use a dataclass of JSON's types, or install pydantic 2"
+            reason = f"{unsupported}. Use a dataclass whose fields have JSON types, or install pydantic 2"
         except Exception as error:
             reason = str(error).partition("\n")[0]
-        raise TypeError(f"{what} cannot be checked: {reason}") from None
+        raise TypeError(f"{what} cannot be validated: {reason}") from None
 
 
 def check_classes(codec: Codec, value: Any, form: Any) -> None:
@@ -45,7 +45,10 @@ def check_classes(codec: Codec, value: Any, form: Any) -> None:
     def compare(sent: Any, read: Any, path: FieldPath) -> None:
         own, other = type(sent).__name__, type(read).__name__
         if own in declared and other in declared and own != other and not isinstance(sent, type(read)):
-            raise Misfit(path, f"{own} would be read as {other}, so give each a Literal field of its own")
+            raise Misfit(
+                path,
+                f"{own} would be read as {other}: add a Literal field with a different value to each class",
+            )
         read_items = _items_of(read)
         for name, item in _items_of(sent).items():
             compare(item, read_items.get(name), (*path, name))

@@ -25,7 +25,10 @@ def as_scheduled_input(input: Any, *, is_typed: bool, has_options: bool) -> Any:
     if is_typed and isinstance(input, dict | list) and (has_options or _is_message(input) or _is_text(input)):
         return json.dumps(input, ensure_ascii=False)
     if has_options and not (isinstance(input, str) or _is_text(input)):
-        message = "options need a text or a typed object as the input, unless conversation is None"
+        message = (
+            "to use `options` in this schedule, pass a string or a typed object as the input, or set "
+            "conversation=None"
+        )
         raise InvalidRequest(message, "invalid_payload")
     return input
 

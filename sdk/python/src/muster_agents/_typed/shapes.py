@@ -168,7 +168,7 @@ def _tuple(items: list[Shape]) -> Shape:
 
     def read(value: Any, path: FieldPath) -> Any:
         if not isinstance(value, list) or len(value) != count:
-            raise Misfit(path, f"expected an array of {count}")
+            raise Misfit(path, f"expected an array of {count} items")
         return tuple(item.read(value[at], (*path, at)) for at, item in enumerate(items))
 
     schemas = [item.schema for item in items]
@@ -278,7 +278,7 @@ class _Builder:
     def _dataclass(self, cls: Any, hints: Object) -> Shape:
         declared = dataclasses.fields(cls)
         if {field.name for field in declared} != inspect.signature(cls).parameters.keys():
-            raise TypeError(f"the fields of {cls.__name__} are not those of its constructor")
+            raise TypeError(f"the fields of {cls.__name__} do not match the parameters of its constructor")
         fields, required = {}, []
         for field in declared:
             if type(field.default).__module__.startswith("pydantic"):

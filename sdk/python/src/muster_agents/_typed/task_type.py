@@ -31,9 +31,10 @@ else:
 
 
 class TaskType(Generic[Input, Output]):
-    """A capability with the types of its input and output, as in `TaskType("refund", Order, Receipt)`.
+    """Declares the input and output types of a capability, as in `TaskType("refund", Order, Receipt)`.
 
-    A worker and its callers share it. Raises `TypeError` for a type that cannot be checked.
+    Use the same task type in the worker and in its clients. The constructor raises `TypeError` if the library cannot
+    validate one of the types.
     """
 
     @overload
@@ -51,14 +52,16 @@ class TaskType(Generic[Input, Output]):
 
     def __init__(self, capability: str, input: object, output: object = Any) -> None:
         if not isinstance(capability, str):
-            raise TypeError('name the capability first, as in TaskType("refund", Order, Receipt)')
+            raise TypeError(
+                'the first argument must be the capability name, as in TaskType("refund", Order, Receipt)'
+            )
         self.capability = capability
         self._input = codec_of(input, f"the input of {capability!r}")
         self._output = codec_of(output, f"the output of {capability!r}")
 
     @property
     def input_schema(self) -> Object | None:
-        """The input's JSON Schema, unless it may be anything."""
+        """The JSON Schema of the input, or None if any input is allowed."""
         return self._input.schema or None
 
 
@@ -68,7 +71,7 @@ Typed: TypeAlias = """(
     | Callable[[Task, Input], AsyncIterator[object]]
     | Callable[[SyncTask, Input], Output]
 )"""
-"""A task type, or the handler that a worker has registered with one."""
+"""A `TaskType`, or a registered handler that has a typed input."""
 
 # By the handler, and then by the capability. A bound method could not take them as an attribute.
 _OF_HANDLERS: WeakKeyDictionary[object, dict[str, TaskType]] = WeakKeyDictionary()
@@ -88,8 +91,10 @@ def resolve(target: str | Typed) -> tuple[str, TaskType | None]:
         return target, None
     found = _OF_HANDLERS.get(inspect.unwrap(target, stop=_OF_HANDLERS.__contains__), {})
     if len(found) != 1:
-        fault = f"serves {' and '.join(found)}" if found else "is no worker's handler with a typed input"
-        raise TypeError(f"{getattr(target, '__name__', target)} {fault}: give a capability or a TaskType")
+        fault = f"serves {' and '.join(found)}" if found else "is not a registered handler with a typed input"
+        raise TypeError(
+            f"{getattr(target, '__name__', target)} {fault}: pass a capability name or a TaskType"
+        )
     return next(iter(found.items()))
 
 
@@ -101,7 +106,13 @@ def encode_input(task_type: TaskType, input: Any) -> Any:
     except (Misfit, TypeError, ValueError, RecursionError) as error:
         raise _mismatch("input", error if isinstance(error, Misfit) else Misfit((), str(error))) from None
     if field := task_type._input.changed_field(input, form):
-        raise _mismatch("input", Misfit((field,), "the handler would get another value from its JSON"))
+        raise _mismatch(
+            "input",
+            Misfit(
+                (field,),
+                "JSON serialization would change this value, so the handler would receive a different value",
+            ),
+        )
     return form
 
 

@@ -134,7 +134,8 @@ class Consumer:
                 return
             if asked == 1:
                 log.warning(
-                    "Waiting until all nodes of Muster are upgraded: this library needs step records."
+                    "Waiting until all nodes of Muster are upgraded. This library needs step records, "
+                    "which older nodes do not support."
                 )
             await asyncio.sleep(_UPGRADE_POLL_SECONDS if asked else 0)
             try:
@@ -182,7 +183,9 @@ class Consumer:
             await self._admit(attempt)
             await supervise(attempt, lambda: call_handler(served, attempt), served.timeout_ms)
         except MusterError as error:
-            log.error("task %s could not be ended: %s", attempt.task["id"], error)
+            log.error(
+                "task %s: cannot report the end of the attempt to the server: %s", attempt.task["id"], error
+            )
         finally:
             self._forget(attempt)
 

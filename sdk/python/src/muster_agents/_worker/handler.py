@@ -15,7 +15,11 @@ from .sync_task import SyncTask
 from .task import Task
 
 Handler = Callable[..., Any]
-"""A function that takes a task. What it returns completes the task, and what it yields is written."""
+"""A function that processes a task.
+
+The return value becomes the result of the task. If the function is a generator, each yielded value is written to the
+task's stream.
+"""
 
 ON_OFFER = "on:offer"
 

@@ -13,13 +13,13 @@ if TYPE_CHECKING:
 
 
 class Call:
-    """One run of a handler, or one try of a step, as middleware sees it."""
+    """Describes the handler or step that a middleware is about to run."""
 
     def __init__(self, kind: Literal["handler", "step"], name: str, task: Task) -> None:
         """:meta private:"""
         self.kind: Literal["handler", "step"] = kind
         self.name: str = name
-        """The handler's capability, or the step's name."""
+        """The capability name for a handler, or the step name for a step."""
         self.task: Task = task
 
 

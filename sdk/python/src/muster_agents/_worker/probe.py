@@ -61,7 +61,9 @@ def serving_probe(host: str, port: int, checks: Checks) -> Iterator[None]:
     try:
         server = _Server(host, port, checks)
     except OSError as error:
-        message = f"The probe cannot listen on port {port} ({error}): set MUSTER_PROBE_PORT to a free one."
+        message = (
+            f"The health probe cannot listen on port {port} ({error}): set MUSTER_PROBE_PORT to a free port."
+        )
         raise MusterError(message, "invalid_setting") from None
     with server:
         threading.Thread(

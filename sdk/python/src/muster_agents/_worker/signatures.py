@@ -31,8 +31,8 @@ def declared_type(capability: str, handler: Callable[..., Any]) -> TaskType | No
     if outer is None:
         if inner and _may_be_passed_on(handler, inner):
             log.warning(
-                "The handler of %r has a decorator with *args, so it gets only the task. "
-                "If %r is its input, give worker.task a TaskType.",
+                "The handler of %r has a decorator with *args, so the task is its only argument. To "
+                "receive the input in the parameter %r, pass a TaskType to worker.task.",
                 capability,
                 inner.name,
             )
@@ -49,7 +49,9 @@ def check_takes_input(capability: str, handler: Callable[..., Any]) -> None:
     try:
         inspect.signature(handler, follow_wrapped=False).bind("task", "input")
     except TypeError:
-        raise TypeError(f"the handler of {capability!r} must take the task and its input") from None
+        raise TypeError(
+            f"the handler of {capability!r} must accept two arguments: the task and its input"
+        ) from None
 
 
 def _parameters(handler: Callable[..., Any], follow_wrapped: bool) -> list[inspect.Parameter]:
@@ -85,5 +87,6 @@ def _resolved(handler: Any, annotation: Any, what: str) -> Any:
         return typing.get_type_hints(alone, names, include_extras=True)["value"]
     except (NameError, AttributeError) as error:
         raise TypeError(
-            f"{what} cannot be checked: {error}. Import it, or give worker.task a TaskType"
+            f"{what} cannot be validated: {error}. Import the type at run time, or pass a TaskType to "
+            "worker.task"
         ) from None

@@ -39,7 +39,7 @@ async def supervise(
     try:
         await attempt.load()
     except MusterError as error:
-        log.warning("task %s: its records cannot be read: %s", attempt.task["id"], error)
+        log.warning("task %s: cannot read the step records: %s", attempt.task["id"], error)
         attempt.end("lost")
     attempt.spawn(attempt.send_chunks())
     running = attempt.stop.handler = asyncio.create_task(_call(attempt, handler))
@@ -101,7 +101,8 @@ async def _call(attempt: Attempt, handler: Callable[[], Awaitable[Any]]) -> Any:
         return None
     if attempt.has_ended:
         log.warning(
-            "task %s: the handler went on after it was cancelled or parked; its result is ignored",
+            "task %s: the handler continued after the task was cancelled or parked, so its result is "
+            "ignored. Do not suppress CancelledError.",
             attempt.task["id"],
         )
     return output

@@ -38,9 +38,9 @@ if TYPE_CHECKING:
 
 
 class SyncTask(TaskFields):
-    """The `Task` of a handler that is a plain `def`: its methods block.
+    """The synchronous version of `Task`, which is passed to handlers that are defined with a plain `def`.
 
-    Once the task is cancelled or parked, they raise `asyncio.CancelledError`.
+    After the task is cancelled or parked, the methods raise `asyncio.CancelledError`.
     """
 
     def __init__(self, attempt: Attempt) -> None:
@@ -92,9 +92,10 @@ class SyncTask(TaskFields):
         self._task.keep(state, name)
 
     def step(self, name: str | Step, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Here it runs in the handler's own thread, to which a database connection may be bound.
+        """In a synchronous handler, the function runs in the handler's thread, so it can use thread-bound objects
+        such as database connections.
 
-        With a timeout it gets a thread of its own, since nothing can interrupt it.
+        A step that has a timeout runs in a separate thread, because Python cannot interrupt a thread.
         """
         if isinstance(name, Step) and name.timeout is not None:
             return block_on(self._loop, self._task.step(name, function, *args, **kwargs))
@@ -255,7 +256,7 @@ class SyncTask(TaskFields):
         return block_on(self._loop, self._task.delete_schedule(name))
 
     def race(self, id: str | None = None, /, **branches: Callable[[], Any]) -> Winner:
-        """Each branch runs in a thread of its own."""
+        """Each branch runs in a separate thread."""
         return block_on(self._loop, self._task.race(id, **branches))
 
     def sleep(self, duration: Duration) -> None:

@@ -58,34 +58,40 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 Respondent = Literal["client", "owner"]
-"""Who may answer a question. `owner` excludes the end user."""
+"""Specifies who can answer the question. With `owner`, your staff or backend must answer, and the end user cannot."""
 
 # The server's default for one task's open children.
 MAP_LIMIT = 1_000
 
 
 class Task(TaskFields):
-    """What a handler gets: the task's input, and the means to answer, ask and wait.
+    """The object that a handler receives.
 
-    After a wait or a lost worker the handler runs again from its top, so code outside `step` may run twice.
+    It contains the task's input, and has methods to write output, ask questions and wait.
+
+    After a long wait or a worker crash, Muster runs the handler again from the beginning. This is called a replay.
+    Code outside `step` can therefore run more than once.
     """
 
     async def write(self, text: str) -> None:
-        """Adds text to the answer. It waits only if much is unsent."""
+        """Appends text to the task's output stream. The call waits only if the send buffer is full."""
         if text:
             await write_from_any_thread(self._attempt, {"type": "text", "text": checked_str("a text", text)})
 
     async def part(self, part: WorkerPart | StoredFile | TaskFile | UntypedPart) -> None:
-        """Adds a part such as `{"type": "reasoning", "text": ...}`."""
+        """Appends a structured part to the task's output stream, such as `{"type": "reasoning", "text": "..."}`."""
         await write_from_any_thread(self._attempt, _checked_part(part))
 
     async def history(
         self, *, after: str | None = None, last: int | None = None, files: HistoryFiles = "content"
     ) -> History:
-        """The earlier turns and this turn's message; or only those after the turn with this id, or the last few.
+        """Returns the conversation history, including the message of the current turn.
 
-        Stored files get their content, newest first and up to 20 MiB; the others become notes.
-        `files="reference"` loads none. "url" gives images, PDFs and recordings a signed address instead.
+        Set `after` to a turn id to get only the later turns. Set `last` to limit the number of earlier turns.
+
+        By default, the history includes up to 20 MiB of file content, starting with the newest file. Each remaining
+        file is replaced with a short text note. With `files="reference"`, no content is loaded. With `files="url"`,
+        images, PDFs and audio files are included as signed URLs.
         """
         attachments = Attachments(transfers_of(self._attempt), files)
         turns = await read_turns(self._attempt, attachments, after=after, last=last)
@@ -94,37 +100,49 @@ class Task(TaskFields):
     async def file(
         self, data: FileData, name: str | None = None, media_type: str | None = None
     ) -> StoredFile:
-        """Stores bytes, a text, a `Path` or a stream, and adds the file to the answer. A replay gets the first file."""
+        """Uploads bytes, a string, a `Path` or a stream, and attaches the file to the answer.
+
+        A replay returns the file that was already uploaded.
+        """
         return await upload(self._attempt, data, name, media_type, is_shown=True)
 
     async def upload(
         self, data: FileData, name: str | None = None, media_type: str | None = None
     ) -> StoredFile:
-        """Like `file`, but it adds nothing to the answer."""
+        """Uploads a file in the same way as `file`, but does not attach it to the answer."""
         return await upload(self._attempt, data, name, media_type, is_shown=False)
 
     async def read(self, file: FileLike) -> bytes:
-        """The content of a stored file, or of one in a `data:` URL. A link is refused."""
+        """Returns the content of a stored file or a `data:` URL. External URLs are rejected."""
         return await transfers_of(self._attempt).read(file)
 
     def read_stream(self, file: FileLike) -> AsyncGenerator[bytes, None]:
-        """Like `read`, but in pieces."""
+        """Yields the content of a stored file or a `data:` URL in chunks."""
         return transfers_of(self._attempt).read_stream(file)
 
     async def download(self, file: FileLike, path: Destination) -> None:
-        """Writes a file to a path, which gets all of it or nothing."""
+        """Downloads a file to `path`. The write is atomic, so a failed download does not leave a partial file."""
         await transfers_of(self._attempt).download(file, path)
 
     async def file_url(self, file: FileLike, *, expires_in: Duration | None = None) -> str:
-        """A signed address, which needs no key for an hour. A link that Muster does not store is its own address."""
+        """Returns a signed URL for downloading the file without a key.
+
+        By default, the URL is valid for one hour. If the file is not stored in Muster, its URL is returned unchanged.
+        """
         return await transfers_of(self._attempt).url(file, expires_in)
 
     async def state(self, name: str = "") -> Any:
-        """What the nearest completed turn before this one has kept, or else `{}`."""
+        """Returns the most recent state that a completed earlier turn saved with `keep`.
+
+        Returns `{}` if no state was saved.
+        """
         return await states.read_state(self._attempt, name)
 
     def keep(self, state: Any, name: str = "") -> None:
-        """Gives JSON to later turns. It is stored when this turn completes, and only then."""
+        """Saves a JSON value that later turns can read with `state`.
+
+        The value is stored only if this turn completes.
+        """
         states.keep_state(self._attempt, state, name)
 
     @overload
@@ -138,24 +156,50 @@ class Task(TaskFields):
     ) -> T: ...
 
     async def step(self, name: str | Step, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Runs a function once; a replay gets its result. A plain `def` runs in a thread."""
+        """Runs a function as a durable step, and records its result.
+
+        A replay returns the recorded result instead of calling the function again. A synchronous function runs in a
+        thread, so it does not block the event loop.
+
+        ```python
+        import uuid
+
+        @worker.task("ticket")
+        async def ticket(task):
+            ticket_id = await task.step("create id", lambda: uuid.uuid4().hex)
+            return f"Created ticket {ticket_id}"
+        ```
+        """
         run = functools.partial(_call_anywhere, self._attempt)
         return await run_step(self._attempt, name, function, args, kwargs, run)
 
     async def idempotency_key(self) -> str:
-        """Within a step: a key for its payment, which is the same in all attempts and retries."""
+        """Returns an idempotency key for the current step, which you can pass to a payment API, for example.
+
+        The key is the same in every attempt and retry. Call this method inside a step.
+        """
         return await idempotency_key(self._attempt)
 
     async def use(self, **amounts: Amount | None) -> None:
-        """Counts what was used, as in `use(tokens=1840, cost="0.012")`. Call it in the step that has paid for it."""
+        """Records usage, as in `use(tokens=1840, cost="0.012")`.
+
+        Call this method inside the step that caused the usage.
+        """
         await meters.use(self._attempt, amounts)
 
     async def acquire(self, **amounts: Amount | None) -> None:
-        """Waits until the rules allow these amounts, and counts them. Call it first in a step, which may be parked."""
+        """Waits until the rules allow the given usage, and then records that usage.
+
+        Call this method at the start of a step. A long wait parks the task, and the step then runs again from its
+        beginning.
+        """
         await meters.acquire(self._attempt, amounts)
 
     def blocking(self) -> SyncTask:
-        """This task for a plain `def` that runs as a step, where nothing can be awaited."""
+        """A synchronous interface to this task.
+
+        Use it in step functions that are defined with a plain `def` and so cannot use `await`.
+        """
         from .sync_task import SyncTask
 
         return SyncTask(self._attempt)
@@ -170,10 +214,20 @@ class Task(TaskFields):
         default: bool | None = None,
         timeout: Duration | None = None,
     ) -> bool:
-        """Asks a person for consent, and waits for the answer.
+        """Asks a person for approval, and returns True if the person approves.
 
-        The question is about the tool call whose id is `call`, or else about one that this writes. After `timeout` (7
-        days) the answer is `default`; without one the task fails.
+        To request approval for an existing tool call, pass its id as `call`. Otherwise, this method writes a tool
+        call part to represent the request.
+
+        The question expires after `timeout`, which is 7 days by default. The method then returns `default`. If you
+        did not pass `default`, the task fails.
+
+        ```python
+        @worker.task("refund")
+        async def refund(task):
+            approved = await task.approve("Refund this order?", timeout="1d", default=False)
+            return "Approved" if approved else "Denied"
+        ```
         """
         question = without_none(kind="approval", prompt=prompt, to=to, call=call, default=default)
         return await questions.ask(self._attempt, id, cast(Question, question), timeout) is True
@@ -188,7 +242,18 @@ class Task(TaskFields):
         *,
         timeout: Duration | None = None,
     ) -> Any:
-        """Asks for any JSON. After `timeout` (7 days) the answer is `default`; without one the task fails."""
+        """Asks a person a question, and returns the answer. The answer can be any JSON value.
+
+        The question expires after `timeout`, which is 7 days by default. The method then returns `default`. If you
+        did not pass `default`, the task fails.
+
+        ```python
+        @worker.task("greet")
+        async def greet(task):
+            name = await task.ask("What is your name?", schema={"type": "string"})
+            return f"Hello, {name}!"
+        ```
+        """
         question = without_none(kind="input", prompt=prompt, to=to, schema=schema)
         if default is not ...:
             question["default"] = default
@@ -217,7 +282,18 @@ class Task(TaskFields):
         id: str | None = None,
         **options: Unpack[TaskOptions],
     ) -> Any:
-        """Runs a child task. Returns its output, or else the text that it wrote. Raises `TaskFailed`."""
+        """Runs a child task and returns its result.
+
+        If the child returns no result, this method returns the text that the child wrote. Raises `TaskFailed` if the
+        child fails or is cancelled.
+
+        ```python
+        @worker.task("headline")
+        async def headline(task):
+            title = await task.call("shout", task.text)
+            return f"# {title}"
+        ```
+        """
         return await calls.call(self._attempt, target, input, id, options)
 
     @overload
@@ -251,7 +327,17 @@ class Task(TaskFields):
         id: str | None = None,
         **options: Unpack[TaskOptions],
     ) -> AsyncGenerator[MapResult, None]:
-        """Runs a child for each input, `limit` at a time, and yields their results or errors as they end."""
+        """Runs one child task for each input, and yields each result or error as soon as that child ends.
+
+        At most `limit` children run at the same time.
+
+        ```python
+        @worker.task("shout-all")
+        async def shout_all(task):
+            results = task.map("shout", task.text.split(), limit=5)
+            return {result.input: result.output async for result in results}
+        ```
+        """
         return calls.map_calls(self._attempt, target, inputs, limit, id, options)
 
     async def start(
@@ -262,15 +348,30 @@ class Task(TaskFields):
         id: str | None = None,
         **options: Unpack[TaskOptions],
     ) -> str:
-        """Starts a child as `call` does, and returns its id at once. It goes on after this task has completed."""
+        """Starts a child task in the background, and returns its id without waiting for the result.
+
+        The child keeps running after this task completes.
+        """
         return await background.start(self._attempt, target, input, id, options)
 
     async def defer(
         self, target: str | Typed, input: Any = None, *, when: CleanupCondition = "always"
     ) -> Cleanup:
-        """Records a cleanup task, which Muster submits when this task ends, even while it is parked.
+        """Registers a cleanup task, which Muster submits when this task ends.
 
-        Cleanups run in reverse order. Their handlers find this task's result or error in `outcome`.
+        The cleanup runs even if this task is cancelled while it is parked. Multiple cleanups run in reverse order of
+        registration. The cleanup handler can read this task's result or error from `task.outcome`.
+
+        ```python
+        @worker.task("book")
+        async def book(task):
+            await task.defer("release-seat", {"seat": "12A"})
+            return await task.approve("Book seat 12A?")
+
+        @worker.task("release-seat")
+        async def release_seat(task):
+            print("Releasing", task.input["seat"], "after the task", task.outcome.status)
+        ```
         """
         return await cleanups.defer(self._attempt, target, input, when)
 
@@ -282,11 +383,18 @@ class Task(TaskFields):
         conversation: str | None = None,
         **options: Unpack[TurnOptions],
     ) -> None:
-        """Adds a turn with this instruction to the conversation of this task or its root, or to the named one."""
+        """Adds a turn to a conversation. The end user sees the answer, but not the instruction.
+
+        By default, the turn goes to the conversation of this task or of its root task. Pass `conversation` to choose
+        a different conversation.
+        """
         await background.post(self._attempt, instruction, target, conversation, options)
 
     async def set_title(self, title: str) -> None:
-        """Sets the title of the conversation of this task or its root. It is trimmed, and cut to 200 characters."""
+        """Sets the title of the conversation that this task or its root task belongs to.
+
+        Surrounding whitespace is removed, and the title is truncated to 200 characters.
+        """
         await background.set_title(self._attempt, title)
 
     async def schedule(
@@ -298,30 +406,34 @@ class Task(TaskFields):
         conversation: str | EllipsisType | None = ...,
         **options: Unpack[ScheduleOptions],
     ) -> Object:
-        """Declares a schedule for this task's end user, in its conversation.
+        """Creates or replaces a schedule for this task's end user.
 
-        With `conversation=None`, its runs are plain tasks.
+        By default, each run adds a turn to this task's conversation. Pass `conversation=None` to create standalone
+        tasks instead.
         """
         return await background.schedule(self._attempt, name, target, input, conversation, options)
 
     async def schedules(self) -> list[Object]:
-        """The schedules of this task's end user, sorted by name."""
+        """Returns the schedules of this task's end user, sorted by name."""
         return await background.schedules(self._attempt)
 
     async def delete_schedule(self, name: str) -> bool:
-        """Deletes a schedule of this task's end user. Returns whether there was one."""
+        """Deletes a schedule of this task's end user, and returns whether the schedule existed."""
         return await background.delete_schedule(self._attempt, name)
 
     async def race(
         self, id: str | None = None, /, **branches: Coroutine[Any, Any, Any] | Callable[[], Any]
     ) -> Winner:
-        """Waits for the first of several branches, and withdraws the questions, children and sleeps of the others."""
+        """Runs several branches concurrently, and returns the name and result of the first branch to finish.
+
+        Muster cancels the questions, child tasks and sleeps of the losing branches.
+        """
         try:
             if not branches or not all(
                 inspect.iscoroutine(work) or callable(work) for work in branches.values()
             ):
                 raise Fatal(
-                    "a race needs coroutines or functions by their names, as in task.race(answer=task.ask(…), …)"
+                    "task.race() needs named coroutines or functions, as in task.race(answer=task.ask(…), …)"
                 )
             works = {
                 name: functools.partial(_run_branch, self._attempt, work) for name, work in branches.items()
@@ -334,7 +446,17 @@ class Task(TaskFields):
                     work.close()
 
     async def sleep(self, duration: Duration) -> None:
-        """Waits for so many seconds, or a timedelta. A long sleep holds no worker."""
+        """Pauses the task for the given duration.
+
+        During a long sleep, the task is parked and does not occupy a worker.
+
+        ```python
+        @worker.task("remind")
+        async def remind(task):
+            await task.sleep("3d")
+            return f"Reminder: {task.text}"
+        ```
+        """
         await waits.sleep(self._attempt, duration)
 
     @overload
@@ -344,54 +466,104 @@ class Task(TaskFields):
     async def receive(self, name: str, *, timeout: Duration, default: T) -> Event | T: ...
 
     async def receive(self, name: str, *, timeout: Duration | None = None, default: Any = ...) -> Any:
-        """The next event of this name, whenever it came. After `timeout` it is `default`, or else raises `TimedOut`."""
+        """Waits for the next event with this name, and returns it.
+
+        Events that arrived before this call are also delivered.
+
+        If `timeout` expires, the method returns `default`. If you did not pass `default`, it raises `TimedOut`.
+        """
         return await events.receive(self._attempt, name, timeout, default)
 
     async def url(self, name: str) -> str:
-        """A secret URL. Each POST to it becomes an event of this name."""
+        """Returns a secret callback URL. Each POST request to the URL sends this task an event with the given name."""
         return await events.url(self._attempt, name)
 
     def messages(self, *, wait: bool = True) -> AsyncGenerator[str, None]:
-        """Steering messages as they come, or with `wait=False` only those that have come."""
+        """Yields steering messages, which users send while the task is running.
+
+        With `wait=False`, the iteration ends after the messages that have already arrived.
+        """
         return waits.messages(self._attempt, wait)
 
     async def discover(self, capability: str, **filter: Unpack[AgentFilter]) -> list[DiscoveredAgent]:
-        """Finds the agents that have this capability and match the filter. A replay gets the same list."""
+        """Returns the agents that have this capability and match the filters.
+
+        The search is recorded as a step, so a replay returns the same list.
+
+        ```python
+        @worker.task("find-writers")
+        async def find_writers(task):
+            writers = await task.discover("write", online=True, max_price="5")
+            return [writer["name"] for writer in writers]
+        ```
+        """
         return await messaging.discover(self._attempt, capability, filter)
 
     async def send(self, agent: AgentTarget, type: str, payload: Any = None) -> str:
-        """Sends an agent a message once, and returns its id. A string is sent as `{"text": payload}`."""
+        """Sends a message to an agent exactly once, and returns the message id.
+
+        A string payload is sent as `{"text": payload}`.
+
+        ```python
+        @worker.task("thank")
+        async def thank(task):
+            await task.send(task.input["agent_id"], "note", "Thank you!")
+        ```
+        """
         return await messaging.send(self._attempt, agent, type, payload)
 
     async def publish(self, channel: str, data: Any) -> None:
-        """Publishes to a realtime channel of the app that this agent is bound to.
+        """Publishes data to a realtime channel. The worker's agent must be bound to the app that owns the channel.
 
-        A crash can repeat the message only if the channel has no history.
+        If the channel does not store history, a worker crash can cause the data to be published twice.
         """
         await messaging.publish(self._attempt, channel, data)
 
     async def negotiate(
         self, agent: AgentTarget, *, offer: Amount, limit: Amount | None = None, capability: str | None = None
     ) -> Deal:
-        """Agrees on a price with an agent, or raises `NoDeal`. Pass the deal to `call` to hire the agent.
+        """Negotiates a price with an agent, and returns the signed deal.
 
-        It begins with `offer`, and signs no price above `limit`, which is that offer by default.
+        Raises `NoDeal` if no agreement is reached.
+
+        The negotiation starts at `offer`, and the agreed price never exceeds `limit`. By default, `limit` equals
+        `offer`. To hire the agent, pass the deal to `call`.
+
+        ```python
+        @worker.task("hire-writer")
+        async def hire_writer(task):
+            writers = await task.discover("write", online=True)
+            deal = await task.negotiate(writers[0], offer="2", limit="3")
+            return await task.call(deal, task.text)
+        ```
         """
         return await negotiations.negotiate(self._attempt, agent, offer, limit, capability)
 
     async def vote(
         self, team: str, question: str, options: Sequence[str], *, timeout: Duration | None = None
     ) -> str | None:
-        """Asks the team with this name or id, and waits until all members have voted or `timeout` (a day) is over.
+        """Asks a team to vote, and returns the option with the most votes.
 
-        Returns the option with the most ballots, or None after a tie or without ballots.
+        Returns None if there is a tie or nobody votes.
+
+        `team` is the name or id of the team. The vote ends when all members have voted or the timeout expires. The
+        default timeout is one day.
         """
         return await votes.vote(self._attempt, team, question, options, timeout)
 
     async def charge(self, amount: Amount) -> None:
-        """Pays this agent once, out of the caller's `up_to`. Raises `InvalidRequest` if too little of that is left.
+        """Charges the task's client, and pays the amount to this agent. A replay does not charge again.
 
-        Compute a varying amount in a step, and charge after it. It pays nothing if the client is this agent itself.
+        The client sets the maximum total with the `up_to` option. Raises `InvalidRequest` if the charge would exceed
+        that maximum. If the amount can vary between runs, compute it in a step before you charge it. No money moves
+        if this agent is also the client.
+
+        ```python
+        @worker.task("count-words")
+        async def count_words(task):
+            await task.charge("0.10")
+            return len(task.text.split())
+        ```
         """
         await charges.charge(self._attempt, amount)
 
@@ -439,7 +611,7 @@ async def run_step(
 def _checked_part(given: object) -> WorkerPart:
     part = checked_json("a part", given)
     if not isinstance(part, dict) or not isinstance(part.get("type"), str) or part["type"] == "step":
-        raise Fatal("a part is a dict with a type other than 'step', which task.step() writes")
+        raise Fatal("a part must be a dict with a `type`. The type 'step' is reserved for task.step()")
     if part["type"] in ("text", "reasoning"):
         part["text"] = checked_str("a text", part.get("text") or "")
     if part.get("arguments") is not None:

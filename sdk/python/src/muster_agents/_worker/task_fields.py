@@ -19,62 +19,89 @@ class TaskFields:
         self._attempt = attempt
         self.id: str = attempt.task["id"]
         self.input: Any = attempt.task["input"]
-        """What the caller has sent."""
+        """The input that the client submitted."""
         fields = self.input if isinstance(self.input, dict) else {"text": self.input}
         self.text: str = fields["text"] if isinstance(fields.get("text"), str) else ""
-        """The input's `text`, or the input if that is a string."""
+        """The `text` field of the input. If the input is a string, this is the input itself."""
         self.options: Any = {} if fields.get("options") is None else fields["options"]
-        """The `options` that the caller has sent, or else `{}`."""
+        """The `options` that the client submitted, or `{}` if there are none."""
         self.attempt: int = attempt.number
-        """Counts the runs of the handler from 1, also those after a wait."""
+        """The number of the current attempt, starting at 1.
+
+        The number also increases when the task resumes after being parked.
+        """
         self.user: str | None = attempt.task["external_client"]
-        """The end user that the task is for."""
+        """The id of the end user that the task belongs to."""
         self.claims: Object = attempt.task.get("claims") or {}
-        """What the end user's token says. Unlike `input`, the user cannot forge it."""
+        """The claims in the end user's token.
+
+        The end user cannot forge these values, so you can use them for authorization.
+        """
         self.metadata: Any = {} if attempt.task.get("metadata") is None else attempt.task["metadata"]
-        """What the client has attached to the task."""
+        """The custom metadata that the client attached to the task."""
         self.tags: dict[str, str] = attempt.task.get("tags") or {}
-        """The tags that its client, its parent or its end user's token has given it."""
+        """The tags of the task. Tags come from the client, the parent task or the end user's token."""
         self.conversation: str | None = attempt.conversation
-        """The name of the conversation that this task is a turn of."""
+        """The name of the conversation, if this task is a conversation turn."""
         self.is_instruction: bool = attempt.task.get("is_instruction", False)
-        """Whether its message is an instruction, which the end user has neither written nor seen."""
+        """True if the message of this turn is an instruction.
+
+        An instruction comes from your code and is hidden from the end user.
+        """
         by = attempt.task.get("schedule")
         self.scheduled_by: ScheduledBy | None = ScheduledBy(by["name"], time_of(by["due_at"])) if by else None
-        """The schedule that has started it."""
+        """The schedule that started this task, if any."""
         self.client: str = attempt.task["client_agent_id"]
-        """The id of the agent that has submitted the task."""
+        """The id of the agent that submitted the task."""
         self.price: str | None = attempt.task.get("price")
-        """The price that the client has set or agreed to, as a decimal string."""
+        """The price that the client pays when the task completes, as a decimal string."""
         self.up_to: str | None = attempt.task.get("up_to")
-        """The most that the task may `charge` in all. In a retry, it is what the earlier tasks have left."""
+        """The maximum total that this task can `charge`, as a decimal string.
+
+        For a retried task, earlier charges are already subtracted.
+        """
         trigger = attempt.task.get("trigger", {})
         self.sender: str | None = trigger.get("from_agent_id")
-        """In a handler of `Worker.on`: the id of the agent whose message, offer or vote this is."""
+        """The id of the agent that sent the message, made the offer or opened the vote.
+
+        It is set only in `Worker.on` handlers.
+        """
         self.message_id: str | None = trigger.get("message_id")
-        """In a message's handler: the id of that message."""
+        """The id of the message that this task handles. It is set only in message handlers."""
         self.moved: bool = attempt.has_moved
-        """Whether the last attempt or the previous turn ran on a worker with another name."""
+        """True if the previous attempt or turn ran on a worker with a different name.
+
+        In that case, local files from the earlier run may be missing.
+        """
         self.outcome: TaskOutcome | None = outcome_of(attempt)
-        """In a cleanup's handler: how the task ended that deferred it."""
+        """In a cleanup handler, this is the outcome of the task that called `defer`."""
 
     @functools.cached_property
     def files(self) -> list[TaskFile]:
-        """The files of the turn's message, or those anywhere in a plain task's input."""
+        """The files that are attached to this turn's message.
+
+        For a task outside a conversation, the list contains all files in the input.
+        """
         return files_of(self._attempt.task["input"])
 
     @property
     def cancelled(self) -> bool:
-        """Whether this run of the handler is over. For long work in a thread, which nothing can interrupt."""
+        """True if this run of the handler has been stopped.
+
+        Check this flag regularly in long-running threads, because Python cannot interrupt a thread.
+        """
         return self._attempt.has_ended
 
     @property
     def stop_reason(self) -> StopReason | None:
-        """Why the handler is being interrupted, or None. It is set before `finally` blocks run."""
+        """The reason why the handler is being interrupted, or None if it is not.
+
+        The value is set before `finally` blocks run.
+        """
         return self._attempt.stop.reason
 
     def wait_for_stop(self, timeout: Duration | None = None) -> StopReason | None:
-        """Blocks a thread until this run of the handler is over or `timeout` has passed, and returns `stop_reason`."""
+        """Blocks the current thread until the handler is stopped or `timeout` expires. Returns `stop_reason`."""
         if asyncio._get_running_loop() is self._attempt.loop:
             raise Fatal("wait_for_stop() would block the event loop: call it in a plain `def`")
         self._attempt.stop.ended.wait(None if timeout is None else milliseconds(timeout) / 1000)

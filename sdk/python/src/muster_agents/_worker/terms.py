@@ -19,7 +19,7 @@ def checked_prices(price: Amount | None, floor: Amount | None) -> tuple[int, int
     asked = 0 if price is None else micros_of(price, "price", ValueError)
     least = None if floor is None else micros_of(floor, "floor", ValueError)
     if least is not None and (not asked or least > asked):
-        raise ValueError("floor needs a positive price, and must not be above it")
+        raise ValueError("`floor` requires a positive `price`, and must not be higher than that price")
     return asked, least
 
 
@@ -35,8 +35,9 @@ def requiring_price(handler: Handler, price: int) -> Handler:
         is_paid = held >= price or (is_held and has_begun) or attempt.task.get("agreement_id")
         if not (is_paid or attempt.is_for_own_agent or attempt.is_check):
             raise Fatal(
-                f"the price of {attempt.task['capability']!r} is {format_amount(price)}, "
-                f"but this task has {format_amount(held)} in escrow for it"
+                f"the price of {attempt.task['capability']!r} is {format_amount(price)}, but this task "
+                f"has {format_amount(held)} in escrow: submit the task with that price, or negotiate a "
+                "deal"
             )
         return await run_handler(handler, attempt)
 
@@ -57,13 +58,15 @@ async def declare(api: Api, negotiator: Negotiator, registrations: Collection[Re
     except (NotFound, Unauthorized) as error:
         if error.code not in ("not_found", "forbidden"):
             raise
-        message = "Set MUSTER_KEY to an agent's key with all scopes, such as the one from `muster init`."
+        message = (
+            "Set MUSTER_KEY to an agent key that has all scopes, such as the key that `muster init` creates."
+        )
         raise Unauthorized(message, error.code) from error
     for served in registrations:
         if served.terms is not None and not any(map(served.serves, agent.get("handlers", ()))):
             raise MusterError(
-                f"{api.url} has ignored the handler {served.capability!r}: upgrade the server to use "
-                "`price`, `floor`, `handoffs` or `worker.on`.",
+                f"the server at {api.url} is too old for the handler {served.capability!r}: upgrade the "
+                "server to use `price`, `floor`, `handoffs` or `worker.on`.",
                 "server_too_old",
             )
     return str(agent["id"])

@@ -25,7 +25,8 @@ def casting_ballot(handler: Handler) -> Handler:
             return None
         if option not in vote["options"]:
             raise Fatal(
-                f"a vote's handler must return None or one of the options {vote['options']}, not {option!r}"
+                f"the vote handler returned {option!r}, which is not one of the options "
+                f"{vote['options']}. Return an option, or None to abstain"
             )
 
         async def cast() -> None:

@@ -28,7 +28,10 @@ class Unwinding:
 
         async def wait() -> None:
             if not await attempt.stop.unwound():
-                message = "task %s: the handler still runs %d s after it was stopped; check task.stop_reason"
+                message = (
+                    "task %s: the handler is still running %d s after it was stopped. Check "
+                    "task.stop_reason regularly in long-running code."
+                )
                 log.warning(message, attempt.task["id"], UNWIND_SECONDS)
             finish()
 

@@ -67,7 +67,7 @@ def _checked_limits(
     if not isinstance(slots, int) or slots < 1:
         raise ValueError("slots must be a positive integer")
     if not all(isinstance(number, int) and number >= 0 for number in (version or 0, *continues)):
-        raise ValueError("versions must be integers from 0")
+        raise ValueError("`version` and the items of `continues` must be non-negative integers")
     timeout_ms = None if timeout is None else milliseconds(timeout)
     if timeout_ms == 0:
         raise ValueError("timeout must be positive")
@@ -84,17 +84,21 @@ def _checked_sticky_ms(sticky: bool | Duration) -> int | None:
 
 
 class Worker:
-    """Takes tasks from Muster, and runs their handlers.
+    """Claims tasks from Muster and runs their handlers.
 
-    By default it uses MUSTER_URL and MUSTER_KEY, from the environment or ./.env. `key` may be a function. Once the
-    worker is stopped, running steps have `drain_timeout` to end, and a task goes back to the queue before its next
-    step. MUSTER_DRAIN_SECONDS overrides that time.
+    By default, the worker reads `MUSTER_URL` and `MUSTER_KEY` from the environment or from `./.env`. `key` can also
+    be a function that returns a key.
 
-    `name` is shown on attempts, and tells `sticky` tasks where to return. The default is MUSTER_WORKER_NAME, or else
-    the host and process id. With `probe_port` or MUSTER_PROBE_PORT, it answers `GET /ready` and `GET /live` there.
+    When the worker shuts down, it returns each task to the queue before the task's next step. `drain_timeout` limits
+    how long the worker waits for running steps. `MUSTER_DRAIN_SECONDS` overrides that option.
 
-    Negotiations need the extra `signing` and a `signing_key`, which is MUSTER_SIGNING_KEY by default. It is an Ed25519
-    seed of 32 bytes, as base64 or hex.
+    `name` identifies the worker in the list of a task's attempts. Muster also uses the name to route `sticky` tasks.
+    The default is `MUSTER_WORKER_NAME`, or the host name and process id if that is not set.
+
+    Set `probe_port` or `MUSTER_PROBE_PORT` to serve the health probes `GET /ready` and `GET /live`.
+
+    To negotiate prices, install the `signing` extra and set `signing_key` or `MUSTER_SIGNING_KEY`. The key is an
+    Ed25519 seed of 32 bytes, encoded as base64 or hex.
     """
 
     def __init__(
@@ -164,29 +168,41 @@ class Worker:
         handoffs: bool = False,
         sticky: bool | Duration = False,
     ) -> Any:
-        """Decorates the handler of a capability, which runs up to `slots` tasks at once.
+        """Registers the decorated function as the handler of a capability.
 
-        If the handler needs a second argument, that is its input. A `TaskType` or its annotations give the types.
+        The worker runs up to `slots` tasks of this capability at the same time. If the handler has a required second
+        parameter, that parameter receives the validated input. The types come from a `TaskType` or from the handler's
+        annotations.
 
-        A task takes the `version` with its first step, and from then on goes only to workers that have it, or that name
-        it in `continues`. An attempt that takes longer than `timeout` fails with `TimedOut`, and uses a try.
+        A task is pinned to the handler's `version` when it records its first step. After that, a worker can continue
+        the task only if it has the same version or lists that version in `continues`.
 
-        With a `price`, it takes only tasks that have that amount in escrow, or an agreement. With a `floor` too, the
-        worker answers offers by itself, and agrees to no less than that. With `handoffs`, it accepts handoffs.
+        An attempt that takes longer than `timeout` fails with `TimedOut` and counts as a failed try.
 
-        With `sticky`, a woken task or the next turn waits for its last worker while that is connected, for up to 30
-        seconds or the given duration. `task.moved` tells the handler if it runs elsewhere.
+        If you set `price`, a task must have that amount in escrow or have a negotiated agreement. If you also set
+        `floor`, the worker negotiates automatically and never agrees to less than `floor`. Set `handoffs` to accept
+        work that other agents hand off to this agent.
+
+        Set `sticky` to run a resumed task or the next turn on the same worker as before. If that worker is connected,
+        the task waits for it for up to 30 seconds. Pass a duration to change that limit. `task.moved` is true if the
+        task runs on a different worker.
+
+        ```python
+        @worker.task("shout", slots=5)
+        async def shout(task):
+            await task.write(task.text.upper())
+        ```
         """
         given = capability if isinstance(capability, TaskType) else None
         name = given.capability if given else capability
         if not isinstance(name, str):
-            raise TypeError('name the capability, as in @worker.task("support")')
+            raise TypeError('the first argument must be the capability name, as in @worker.task("support")')
         limits = _checked_limits(slots, version, continues, timeout)
         sticky_ms = _checked_sticky_ms(sticky)
         asked, least = checked_prices(price, floor)
         terms = without_none(price=format_amount(asked) if asked else None, handoffs=handoffs or None)
         if name in self._handlers:
-            raise ValueError(f"{name!r} has a handler already")
+            raise ValueError(f"{name!r} already has a handler: register only one handler for each name")
 
         def register(handler: Handler) -> Handler:
             if given:
@@ -217,25 +233,35 @@ class Worker:
         continues: Sequence[int] = (),
         timeout: Duration | None = None,
     ) -> Callable[[H], H]:
-        """Decorates the handler for messages of this type, or for "vote" or "offer". It runs as a task, on one worker.
+        """Registers the decorated function as the handler for messages of this type.
 
-        A message's payload is `task.input`. Returning acknowledges the message, and a final failure rejects it.
+        Each message runs as a task on one worker, with the payload in `task.input`. The message is acknowledged when
+        the handler returns. The message is rejected if the task fails after all its tries.
 
-        For "vote", `task.text` is the question. Return one of `task.options`, or None to abstain.
+        The special type "vote" handles team votes. `task.text` contains the question. Return one of `task.options`,
+        or return None to abstain.
 
-        For "offer", `task.input` has the buyer's `amount` and `terms`, and the `price` that accepting would sign.
-        Return True to accept, False or None to reject, or an amount to counter. The buyer can then accept the mean of
-        that amount and its own.
+        The special type "offer" handles price offers. `task.input` contains the buyer's `amount` and `terms`. It also
+        contains the `price` that applies if you accept. Return True to accept, False or None to reject, or an amount
+        to make a counter-offer. If the buyer accepts your counter-offer, the price is the average of the last two
+        offers.
+
+        ```python
+        @worker.on("note")
+        async def note(task):
+            print("Received:", task.text)
+        ```
         """
         if not isinstance(type, str) or not type:
-            raise TypeError('name the type of message, as in @worker.on("note")')
+            raise TypeError('the first argument must be the message type, as in @worker.on("note")')
         if type.startswith("offer:"):
             raise ValueError(
-                'types that begin with "offer:" are reserved: use "offer", or give the task a floor'
+                'message types that begin with "offer:" are reserved: use worker.on("offer"), or set '
+                "`floor` in worker.task"
             )
         name, limits = f"on:{type}", _checked_limits(slots, version, continues, timeout)
         if name in self._handlers:
-            raise ValueError(f"{type!r} has a handler already")
+            raise ValueError(f"{type!r} already has a handler: register only one handler for each name")
 
         def register(handler: H) -> H:
             task_type = declared_type(name, handler)
@@ -250,16 +276,20 @@ class Worker:
         return register
 
     def middleware(self, function: M) -> M:
-        """Decorates an `async def function(call, next)` that wraps every run of a handler and every try of a step.
+        """Registers an `async def function(call, next)` that wraps every run of a handler and every try of a step.
 
-        It must await `next()`. The first one added is the outermost. Replayed steps do not call it, and `except
-        Exception` does not catch the interruption of a parked or cancelled task.
+        The function must await `next()`. The first middleware that you register is the outermost. Middleware is not
+        called for steps whose results are replayed. When a task is parked or cancelled, `except Exception` does not
+        catch the interruption.
         """
         self._middleware.append(function)
         return function
 
     def run(self) -> None:
-        """Serves until SIGTERM or Ctrl-C. Ends the program if Muster refuses it. Within asyncio, use `serve`."""
+        """Runs the worker until the process receives SIGTERM or Ctrl-C.
+
+        Exits the process if the server rejects the worker. If an event loop is already running, use `serve` instead.
+        """
         if is_imported_by_child():
             return
         try:
@@ -269,11 +299,18 @@ class Worker:
             raise SystemExit(str(error)) from None
 
     async def serve(self) -> None:
-        """Serves until `stop` is called, or until it is cancelled, which releases its tasks at once."""
+        """Runs the worker until `stop` is called.
+
+        If you cancel this coroutine, the worker immediately returns its tasks to the queue.
+        """
         await self._serve(lambda _: None)
 
     def stop(self) -> None:
-        """Takes no more tasks, and releases each before its next step, after `drain_timeout` or at a second call."""
+        """Starts a graceful shutdown.
+
+        The worker stops claiming tasks, and returns each running task to the queue before its next step. When
+        `drain_timeout` expires or you call `stop` again, the worker returns the remaining tasks immediately.
+        """
         self._is_stopping = True
         # At once, since the loop may start a step before it sees the request.
         for attempt in self._attempts():
@@ -285,7 +322,7 @@ class Worker:
 
     async def _serve(self, say: Callable[[str], None]) -> None:
         if CHECKING in os.environ:
-            raise MusterError("No worker may run under `muster-agents check`.", "checking")
+            raise MusterError("A worker cannot be started during `muster-agents check`.", "checking")
         if not self._handlers:
             raise MusterError("Add a handler with @worker.task(...) before the worker runs.", "no_handler")
         settings = self._settings()
@@ -320,7 +357,10 @@ class Worker:
             if working.done():
                 return working.result()
             if count := len(self._attempts()):
-                say(f"Finishing {count} task(s); a second signal releases them.")
+                say(
+                    f"Finishing {count} task(s). Send the signal again to return them to the queue "
+                    "immediately."
+                )
             await self._drain(settings.drain_seconds)
         finally:
             if self._attempts() and not working.done():

@@ -1,4 +1,4 @@
-"""Runs a LangGraph graph for a task. Steps record its checkpoints, and its interrupts become questions."""
+"""Runs a LangGraph graph in a task. Checkpoints are recorded as steps, and interrupts become questions."""
 
 # First, so that an unsupported version fails with a clear error.
 from ._requirements import FRAMEWORK as _FRAMEWORK  # noqa: F401
@@ -44,12 +44,14 @@ async def run(
     cost: Cost | None = None,
     **options: Any,
 ) -> Any:
-    """Returns what `graph.ainvoke` would. By default its input is the conversation's new messages, as `messages`.
+    """Runs a graph durably, and returns the same value as `graph.ainvoke`.
 
-    The task takes the place of the graph's checkpointer, and keeps the state for the next turn under the name `memory`.
-    Without `stream`, text is written only once the graph has ended. Without `approvals`, the requests of
-    `HumanInTheLoopMiddleware` are asked as they are. `cost` gives the cost of a model's request.
-    `options` are those of `astream`, such as `context`.
+    By default, the graph receives the new messages of the conversation as `messages`. Muster replaces the graph's
+    checkpointer, and saves the graph state for the next turn. `memory` is the name of that saved state.
+
+    With `stream=False`, text is written only after the graph has finished. With `approvals=False`, requests from
+    `HumanInTheLoopMiddleware` become ordinary questions instead of approvals. `cost` is a function that returns the
+    cost of a model request. Other `options`, such as `context`, are passed to `astream`.
     """
     config = config or {}
     _refuse_unsupported(graph, input, config, options)
@@ -100,16 +102,23 @@ def _refuse_unsupported(graph: Graph, input: Any, config: RunnableConfig, option
     if not isinstance(graph, Pregel):
         raise Fatal(f"run() needs a compiled graph or an entrypoint, not a {type(graph).__name__}")
     if names := [name for name in _OWN_OPTIONS if name in options]:
-        raise Fatal(f"run() streams the graph itself, and takes no {names[0]}")
+        raise Fatal(f"run() does not accept {names[0]}, because it streams the graph itself")
     if options.get("steering"):
         raise Fatal(
-            "a graph is steered by a node, not by an option: put muster_agents.langgraph.steering in front of the "
-            "model's node, or give create_agent the middleware before_model(steering)"
+            "run() has no `steering` option for graphs. Add the node muster_agents.langgraph.steering "
+            "before the node that calls the model, or pass the middleware before_model(steering) to "
+            "create_agent"
         )
     if names := [name for name in _TIME_TRAVEL if _configurable(graph, config).get(name)]:
-        raise Fatal(f"run() takes no {names[0]}: to go back, regenerate a turn or retry a task")
+        raise Fatal(
+            f"run() does not accept {names[0]}: to return to an earlier state, regenerate a turn or retry "
+            "a task"
+        )
     if isinstance(input, Command) and input.resume is not None:
-        raise Fatal("run() takes no Command(resume=…), since it asks the graph's interrupts itself")
+        raise Fatal(
+            "run() does not accept Command(resume=…). Each interrupt becomes a question of the task, so "
+            "answer that question to resume the graph"
+        )
 
 
 async def _run_to_end(run: Run, input: Any, questions: Questions) -> tuple[Any, Any]:

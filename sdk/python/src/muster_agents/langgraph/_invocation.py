@@ -132,7 +132,10 @@ class Invocation:
 
     def _replay(self, record: StepResult) -> None:
         if "run" in record and record.get("after") != self._run.memory.upto:
-            raise ReplayDiverged("the graph began from another state: its name or `memory` has changed")
+            raise ReplayDiverged(
+                "an earlier attempt started the graph from a different state: restore the previous graph "
+                "name and `memory` option"
+            )
         self._has_replayed = True
         self._run.saver.load(record)
         for row in record.get("rows", ()):
@@ -154,7 +157,10 @@ class Invocation:
                     it.node for it in (value if isinstance(value, list) else [value]) if isinstance(it, Send)
                 ]
             if missing := [name for name in due if name not in run.graph.nodes]:
-                raise ReplayDiverged(f"the graph no longer has the node {missing[0]!r}, which is due")
+                raise ReplayDiverged(
+                    f"the graph no longer has the node {missing[0]!r}, which this task must run next: "
+                    "restore that node"
+                )
 
     async def _step(self, *_: Any) -> Any:
         """Only a step's next try can take output back.
@@ -285,7 +291,7 @@ def _idempotency_key() -> str:
     """A node's id comes from its checkpoint, which is stored before the node runs."""
     if id := _calling_node():
         return id
-    raise Fatal("in a graph, idempotency_key() is only for a node or a @task")
+    raise Fatal("in a graph, idempotency_key() can only be called inside a node or a @task")
 
 
 def _with_callbacks(config: RunnableConfig, handlers: list[Any]) -> RunnableConfig:

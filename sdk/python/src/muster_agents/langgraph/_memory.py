@@ -53,7 +53,10 @@ class Memory:
             own = f"langgraph:{graph.get_name()}"
             name = None if own in self._taken or _has_answers(input) else own
         elif name in self._taken:
-            raise Fatal(f"two runs in one turn cannot both have memory={name!r}")
+            raise Fatal(
+                f"two runs in one turn cannot both have memory={name!r}: use a different `memory` name "
+                "for each run"
+            )
         self._name: str | None = name
         if name is not None:
             self._taken.add(name)

@@ -23,10 +23,10 @@ node_steering: ContextVar[Callable[[], Awaitable[HumanMessage | None]] | None] =
 
 
 async def steering(state: Any, runtime: Any = None) -> dict[str, Any]:
-    """A graph node that appends the task's new steering messages to `messages`, as one message from the user.
+    """A graph node that appends the task's new steering messages to `messages`, combined into one user message.
 
-    Put it in front of the node that calls the model. For `create_agent`, make `before_model(steering)` the first
-    middleware. Outside `run` it adds nothing.
+    Add this node before the node that calls the model. If you use `create_agent`, pass `before_model(steering)` as
+    the first middleware. The node does nothing when the graph runs outside `run`.
     """
     take = node_steering.get()
     message = await take() if take else None

@@ -1,4 +1,4 @@
-"""Runs an agent of the OpenAI Agents SDK for a task. Each model request and each tool's call is a step."""
+"""Runs an OpenAI Agents SDK agent in a task. Each model request and each tool call is recorded as a step."""
 
 # First, so that an unsupported version fails with a clear error.
 from ._requirements import FRAMEWORK as _FRAMEWORK  # noqa: F401
@@ -58,12 +58,16 @@ async def run(
     steering: bool = False,
     **options: Any,
 ) -> Any:
-    """Answers the conversation, or else `input`, and returns the final output. `options` are those of `Runner.run`.
+    """Runs an agent durably, and returns its final output.
 
-    `context` is the task by default. A tool that needs approval asks the `approver`. The next turn gets this run's
-    items from the state named `memory`, and with `use_last_agent` begins at the agent that has answered.
-    `cost` gives the cost of a model's request. With `steering`, the model gets the task's new steering messages
-    before each request.
+    The agent receives the conversation history unless you pass `input`. Other `options` are passed to `Runner.run`.
+    The default `context` is the task.
+
+    Muster saves the items of this run for the next turn. `memory` is the name of that saved state. With
+    `use_last_agent`, the next turn starts with the agent that gave the last answer.
+
+    `approver` specifies who can approve tool calls. `cost` is a function that returns the cost of a model request.
+    Set `steering` to pass new steering messages to the model before each request.
     """
     options = {"context": task, **options}
     given = options.pop("run_config", None)

@@ -62,8 +62,8 @@ async def _call_hook(label: str, hook: Callable[..., Any], /, *args: Any, **kwar
     # Hooks that are a dataclass are reached through their agent, and may change their own fields.
     if any("hooks" not in path[:-1] for _, path, _ in before.changes()):
         raise Fatal(
-            f"the {label} has changed its agent or items, which a replay would not do: "
-            "use is_enabled, dynamic instructions or call_model_input_filter"
+            f"the {label} changed its agent or items, and a replay would not repeat that change: use "
+            "is_enabled, dynamic instructions or call_model_input_filter"
         )
 
 

@@ -59,7 +59,13 @@ class Memory:
         namesakes = self._named(name)
         if place is not None and place < len(namesakes):
             return namesakes[place]
-        log.warning("task %s: no handoff names %r, so %r answers", self._task.id, name, self._agent.name)
+        log.warning(
+            "task %s: the previous agent %r is not reachable through any handoff, so the agent %r answers "
+            "instead",
+            self._task.id,
+            name,
+            self._agent.name,
+        )
         return self._agent
 
     def continue_response(self) -> str | None:

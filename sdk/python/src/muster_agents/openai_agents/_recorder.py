@@ -153,8 +153,8 @@ class Recorder:
         if self.original_of(item.agent) is item.agent:
             # Its run is one step, so a replay could not continue it.
             raise self.steps.fatal(
-                f"{item.name} needs approval, so its agent cannot be a tool with on_stream, "
-                + ", ".join(STORE_OPTIONS)
+                f"{item.name} needs approval, which is not supported when its agent is used as a tool "
+                "with any of these options: on_stream, " + ", ".join(STORE_OPTIONS)
             )
         is_as_before = self.steps.began_in_checkpoint
         arguments = (item.arguments or "{}") if is_as_before else arguments_of(as_json(item.raw_item))
@@ -203,7 +203,10 @@ class Recorder:
 
         async def invoke_as_step(context: RunContextWrapper[Any], arguments: str) -> None:
             if await original.on_invoke_handoff(context, arguments) is not target:
-                raise Fatal(f"{original.tool_name} has chosen another agent than handoff() was given")
+                raise Fatal(
+                    f"{original.tool_name} returned a different agent than the one passed to handoff(): "
+                    "define a separate handoff for each agent"
+                )
 
         async def invoke(context: RunContextWrapper[Any], arguments: str) -> Agent[Any]:
             if not target:

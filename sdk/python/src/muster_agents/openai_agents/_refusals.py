@@ -34,11 +34,15 @@ def reachable(first: Agent[Any], *, through_tools: bool = False) -> list[Agent[A
 def refuse_options(options: Object, config: RunConfig, has_input: bool) -> None:
     if options.get("session") is not None:
         raise Fatal(
-            "session is not supported: a replay would add its items again, and Muster keeps them itself"
+            "session is not supported, because a replay would add the same items twice. Remove the "
+            "option: Muster stores the conversation for you"
         )
     for name in STORE_OPTIONS:
         if options.get(name) is not None and not has_input:
-            raise Fatal(f"{name} would give the model the conversation twice: use auto_previous_response_id")
+            raise Fatal(
+                f"{name} would send the conversation to the model twice: use auto_previous_response_id "
+                "instead"
+            )
     if config.sandbox is not None:
         raise Fatal("run_config.sandbox is not supported, since a replay would get an empty workspace")
 
@@ -46,10 +50,13 @@ def refuse_options(options: Object, config: RunConfig, has_input: bool) -> None:
 def refuse_agents(first: Agent[Any]) -> None:
     for agent in reachable(first, through_tools=True):
         if isinstance(agent, SandboxAgent):
-            raise Fatal(f"{agent.name} is a SandboxAgent, whose workspace a replay would not have")
+            raise Fatal(
+                f"{agent.name} is a SandboxAgent, which is not supported because a replay cannot restore "
+                "its workspace"
+            )
         for tool in agent.tools:
             if isinstance(tool, ComputerTool) and not isinstance(tool.computer, Computer | AsyncComputer):
                 raise Fatal(
-                    f"the ComputerTool of {agent.name} would create a new computer in a replay: "
-                    "give it one that outlasts the worker"
+                    f"the ComputerTool of {agent.name} would create a new computer in each replay: pass a "
+                    "Computer instance that keeps its state when the worker restarts"
                 )

@@ -131,8 +131,9 @@ class Steps:
         for _, path, value in changes:
             if not is_recordable([path, value]):
                 raise Fatal(
-                    f"step {name!r} has put something into the context's {_dotted(path)} that a replay could not "
-                    "restore: keep its data, or begin the attribute's name with an underscore"
+                    f"step {name!r} stored a value in the context's {_dotted(path)} that a replay cannot "
+                    "restore. Store serializable data, or prefix the attribute name with an underscore to "
+                    "exclude it"
                 )
         return changes
 
@@ -142,7 +143,8 @@ class Steps:
                 apply(self._context, change)
             except (AttributeError, LookupError, TypeError, ValueError) as error:
                 message = (
-                    f"step {name!r} has changed the context's {_dotted(change[1])}, which the replay lacks"
+                    f"step {name!r} changed the context's {_dotted(change[1])}, which does not exist in "
+                    "this replay: create the context with the same structure in every attempt"
                 )
                 raise self.fatal(message) from error
 

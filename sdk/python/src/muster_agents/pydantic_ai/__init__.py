@@ -1,4 +1,4 @@
-"""Runs a pydantic-ai agent for a task. Its model requests, tool calls and output functions are steps."""
+"""Runs a pydantic-ai agent in a task. Model requests, tool calls and output functions are recorded as steps."""
 
 # First, so that an unsupported version fails with a clear error.
 from ._requirements import FRAMEWORK as _FRAMEWORK  # noqa: F401
@@ -71,16 +71,20 @@ async def run(
     steering: bool = False,
     **options: Any,
 ) -> Output:
-    """Answers the conversation, and returns the agent's output. `options` are those of `agent.run`.
+    """Runs an agent durably, and returns its output.
 
-    `deps` is the task by default. A tool that requires approval asks the `approver`. The agent's messages are kept
-    for the next turn under the name `memory`. With a `prompt` or a `message_history`, the agent gets only those.
-    `cost` gives the cost of a model's request. With `steering`, the model gets the task's new steering messages
-    before each request.
+    The agent receives the conversation history unless you pass `prompt` or `message_history`. Other `options` are
+    passed to `agent.run`. The default `deps` is the task.
+
+    Muster saves the agent's messages for the next turn. `memory` is the name of that saved state.
+
+    `approver` specifies who can approve tool calls. `cost` is a function that returns the cost of a model request.
+    Set `steering` to pass new steering messages to the model before each request.
     """
     if "conversation" in options:
         raise Fatal(
-            "run() takes no `conversation`, since it keeps the messages itself: pass `message_history`"
+            "run() does not accept `conversation`, because Muster stores the messages: pass "
+            "`message_history` instead"
         )
     if prompt is not None:
         options = {"message_history": None, **options, "user_prompt": prompt}

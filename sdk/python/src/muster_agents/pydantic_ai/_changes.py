@@ -48,7 +48,7 @@ class Changes:
                 self.steps.diverge(self._about(what))
 
     def _about(self, what: str) -> str:
-        return f"{self.subject} has changed {what}, which a replay does not repeat: {self.advice}"
+        return f"{self.subject} changed {what}, and a replay would not repeat that change: {self.advice}"
 
 
 def _describe(value: Any, around: set[int]) -> str:

@@ -38,7 +38,10 @@ def keep_messages(task: Task, name: str, messages: list[ai.ModelMessage], files:
     if name in task._attempt.states:
         # Neither run has all of the turn, and one agent must not get the other's system prompt.
         log.warning(
-            "task %s: two runs share the memory %r, so it is dropped. Give each its own.", task.id, name
+            "task %s: two runs share the memory %r, so that memory was cleared. Use a different `memory` "
+            "name for each run.",
+            task.id,
+            name,
         )
         task.keep({}, name)
     else:

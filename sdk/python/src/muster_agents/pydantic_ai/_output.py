@@ -39,7 +39,12 @@ class RecordOutput(AbstractCapability[Any]):
         if self.steps.is_of_older_library or not (output_context.has_function or self.view.has_validators):
             return await handler(output)
         declared = Declared(is_exact=True, classes={type(output).__name__: type(output)})
-        changes = Changes(self.steps, ctx, "an output function or validator", "make it part of the output")
+        changes = Changes(
+            self.steps,
+            ctx,
+            "an output function or validator",
+            "return the changed data as part of the output",
+        )
         has_run = False
         # The output itself, unless this is a replay or the output was rejected.
         values: list[Any] = []

@@ -70,8 +70,10 @@ class RecordRun(AbstractCapability[Any]):
 
     async def before_run(self, ctx: RunContext[Any]) -> None:
         if ctx.workspace.attached and ctx.workspace.ref is None:
-            advice = "create it in a step, and pass its `WorkspaceRef` as `workspace`"
-            self._refuse("a new `workspace`", f"each replay would create another: {advice}")
+            advice = "create the workspace in a step, and pass its `WorkspaceRef` as `workspace`"
+            self._refuse(
+                "a new `workspace`", f"each replay would create another workspace. Instead, {advice}"
+            )
 
     def _refuse(self, what: str, reason: str) -> None:
         # An older library has let this task begin, so it may end.
@@ -105,7 +107,10 @@ class RecordRun(AbstractCapability[Any]):
 
         name = f"{capability.id} {operation.name}"
         changes = Changes(
-            self.steps, ctx, f"the operation {name!r}", "return the change, and make it in the caller"
+            self.steps,
+            ctx,
+            f"the operation {name!r}",
+            "return the new value, and apply it in the calling code",
         )
         text = await Call(changes, work).run(name, ctx.tool_call_id, *with_context(None))
         return codec.load(json.loads(text))
@@ -128,9 +133,12 @@ def _refusals(
     ):
         yield reason
     if isinstance(capability, HandleDeferredToolCalls) and capability._takes_token(capability.handler):
-        yield "the answer to a token is lost in a replay: take no token, and use `task.approve` or `task.ask`"
+        yield (
+            "a replay would lose an answer that was sent through a token. Remove the handler's token "
+            "parameter, and use `task.approve` or `task.ask`"
+        )
     if operations and not capability.id:
-        yield "it needs an `id`, which names the steps of its durable operations"
+        yield "it needs an `id`, which Muster uses to name the steps of its durable operations"
     for name, operation in operations.items():
         if operation.model_request_hook:
             yield f"its durable operation {name!r} takes a `ModelRequestContext`: pass it only the data that it needs"

@@ -32,7 +32,7 @@ from ._steps import Codec, StepResult, Steps
 from ._view import View
 
 _OLDER_RESULT = Codec(ToolReturn)
-_ADVICE = "give the tool durable=False, and put its other effects into steps"
+_ADVICE = "set durable=False on the tool, and move its other side effects into steps"
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""Runs handlers in a test, on a real node that lasts as long as that test."""
+"""Runs handlers in tests against a real, temporary Muster node."""
 
 from __future__ import annotations
 
@@ -49,7 +49,10 @@ if TYPE_CHECKING:
 __all__ = ["Outcome", "RunOptions", "TestAgent", "TestServer"]
 
 Answers = Iterable[Any] | Callable[[Object], Any]
-"""The answers to a task's questions in their order, or a function of the question."""
+"""The answers to the task's questions.
+
+Pass a list of answers in order, or a function that receives a question and returns its answer.
+"""
 
 _POLL_SECONDS = 0.01
 # The parts that Muster writes itself.
@@ -62,12 +65,16 @@ class RunOptions(SubmitOptions, total=False):
     conversation: str | None
     user: str | None
     events: Mapping[str, Sequence[Any]]
-    """For each name, the bodies of the events that the task gets when it waits for them."""
+    """Maps each event name to a list of event bodies.
+
+    Whenever the task or a child task waits for an event, the test server sends the next body from the list. If no
+    body is left, the wait times out.
+    """
 
 
 @dataclass(frozen=True)
 class Outcome(Generic[Output]):
-    """A completed task: what its handler has returned, and written."""
+    """The result and the streamed output of a completed task."""
 
     result: Output
     text: str
@@ -86,13 +93,18 @@ def _find_binary() -> str:
     folders = os.pathsep.join([sysconfig.get_path("scripts"), os.environ.get("PATH", "")])
     if found := os.environ.get("MUSTER_BIN") or shutil.which("muster", path=folders):
         return os.path.abspath(found)
-    raise MusterError("Install the package muster-server, or name the binary in MUSTER_BIN.", "no_server")
+    raise MusterError(
+        "The muster binary was not found. Install the package muster-server, or set MUSTER_BIN to the "
+        "path of the binary.",
+        "no_server",
+    )
 
 
 class TestServer:
-    """Starts a temporary Muster node, on which a test runs a worker's handlers.
+    """Starts a temporary Muster node for testing a worker's handlers.
 
-    `settings` are the node's, as in "queue.grace_ms=200". A method fails after waiting for `timeout`.
+    `settings` are server settings, such as "queue.grace_ms=200". Each method fails if it has to wait longer than
+    `timeout`.
     """
 
     # Keeps pytest from taking this class for a test.
@@ -123,9 +135,9 @@ class TestServer:
         self._keys = {"MUSTER_SIGNING_KEY": secrets.token_hex(32), **read_env_file(self._folder / ".env")}
         self.url: str = self._keys["MUSTER_URL"]
         self.env: dict[str, str] = dict(self._keys)
-        """The node's address and keys, as variables for a program that the test starts."""
+        """Environment variables with the node's URL and keys. Pass them to any subprocess that your test starts."""
         self.client = Client(self.url, self._keys["MUSTER_CLIENT_KEY"])
-        """A client of this node."""
+        """A client that is connected to the test node."""
         self._operator = Api(
             self.url, (self._folder / ".muster/operator-token").read_text(), "MUSTER_ADMIN_TOKEN"
         )
@@ -135,29 +147,38 @@ class TestServer:
 
     @property
     def worker_id(self) -> str:
-        """The id of the test's own agent, as which `serve` runs workers by default."""
+        """The id of the default test agent. `serve` runs workers as this agent unless you pass a different agent."""
         return self._market.id_of(self._keys["MUSTER_KEY"])
 
     def agent(self, name: str, balance: Amount = 0, *, did: str | None = None) -> TestAgent:
-        """Creates an agent of a new owner, with this balance and a signing key. It can find and hire the test's own."""
+        """Creates an agent in a separate account, with the given balance and a signing key.
+
+        The new agent can discover and hire the default test agent.
+        """
         self._market.open_to_everybody(self._keys["MUSTER_KEY"])
         agent = self._market.add_agent(name, did)
         self._market.credit(agent.id, micros_of(balance, "balance", ValueError))
         return agent
 
     def fund(self, amount: Amount) -> None:
-        """Gives this amount to the test's own agent, which pays for its handlers' calls, and again to `client`."""
+        """Credits the amount to the default test agent, which pays for the child tasks of your handlers.
+
+        Also credits the same amount to `client`.
+        """
         for key in {self._keys["MUSTER_KEY"], self._keys["MUSTER_CLIENT_KEY"]}:
             self._market.credit(self._market.id_of(key), micros_of(amount, "amount", ValueError))
 
     def balance(self, agent: TestAgent | None = None) -> str:
-        """Returns the available balance of an agent, or of the test's own, as a decimal string."""
+        """Returns the available balance of an agent as a decimal string.
+
+        Omit `agent` to get the balance of the default test agent.
+        """
         return (agent.client if agent else self._market.client(self._keys["MUSTER_KEY"])).balance()[
             "available"
         ]
 
     def team(self, name: str, *agents: TestAgent) -> Team:
-        """Creates a team of the test's own agent and these."""
+        """Creates a team that consists of the default test agent and the given agents."""
         return self._market.client(self._keys["MUSTER_KEY"]).create_team(name, [agent.id for agent in agents])
 
     def serve(
@@ -168,9 +189,10 @@ class TestServer:
         children: Mapping[str, Handler] | None = None,
         steps: Mapping[str, Callable[..., Any]] | None = None,
     ) -> None:
-        """Runs a worker's handlers as `agent`, or else as the test's own agent. It returns once they are online.
+        """Starts a worker's handlers, and returns when they are online.
 
-        `children` stand in for capabilities, and `steps` for the functions of steps.
+        The worker runs as the default test agent unless you pass `agent`. `children` maps capability names to mock
+        handlers. `steps` maps step names to mock functions.
         """
         serving = TestWorker(agent.env if agent else self._keys, self._controls, steps or {})
         serving.take_handlers(worker, children or {})
@@ -200,10 +222,12 @@ class TestServer:
         answers: Answers = (),
         **options: Unpack[RunOptions],
     ) -> Outcome:
-        """Runs a task to its end, and skips its sleeps. Raises `TaskFailed`.
+        """Runs a task until it ends, skipping its sleeps. Raises `TaskFailed` if the task fails.
 
-        `answers` are for its questions in their order, or a function of the question. `events` has the bodies for each
-        name. The next is sent when the task or a child waits for that name; if none is left, the wait times out.
+        `answers` is a list of answers in order, or a function that returns the answer to a question.
+
+        `events` maps each event name to a list of event bodies. Whenever the task or a child task waits for an event,
+        the test server sends the next body from the list. If no body is left, the wait times out.
         """
         events = {name: _bodies(name, bodies) for name, bodies in options.pop("events", {}).items()}
         return self._finish(
@@ -221,7 +245,9 @@ class TestServer:
                 self._advance_to(parked.first_wake_ms)
             else:
                 waits = " and ".join(parked.waits[task.id])
-                raise AssertionError(f"the task waits for {waits}, which will not come")
+                raise AssertionError(
+                    f"the task waits for {waits}, but nothing in this test can end that wait"
+                )
         result = task.result(self._timeout)
         parts = block_on(_loop(), self.client._client._api.turn(task.id))["parts"]
         written = [part for part in parts if part["type"] not in _SERVERS_PARTS]
@@ -250,12 +276,14 @@ class TestServer:
         answers: Answers = (),
         **options: Unpack[RunOptions],
     ) -> Outcome:
-        """Like `run`, and then again with a crash at each operation in turn. Fails if any outcome differs.
+        """Tests that a handler produces the same outcome after a crash.
 
-        It also fails if a run changes the balances differently, or leaves money in escrow. Each run begins with the
-        same balances, so that they end as after one run.
+        This method first runs the task normally. It then runs the task once more for each operation, and simulates a
+        crash at that operation. The test fails if a run has a different outcome, changes the balances differently, or
+        leaves money in escrow.
 
-        With a `conversation`, each further run has one of its own, named `<conversation>-crash-<number>`.
+        Balances are reset between runs, so the final balances reflect a single run. If you pass `conversation`, each
+        additional run uses a separate conversation named `<conversation>-crash-<number>`.
         """
         conversation = options.get("conversation")
         answers = answers if callable(answers) else list(answers)
@@ -292,7 +320,10 @@ class TestServer:
     def check(
         self, worker: Worker, *, agent: TestAgent | None = None, added: Mapping[str, Any] | None = None
     ) -> list[Object]:
-        """Waits until all tasks are parked, and checks a worker against them as `muster-agents check` does."""
+        """Waits until all tasks are parked, and then checks whether the given worker can continue them.
+
+        This is the same check as `muster-agents check`.
+        """
         self._settle()
         check = Check(list(worker._handlers.values()), added or {}, self._timeout)
         key = (agent.env if agent else self._keys)["MUSTER_KEY"]
@@ -302,7 +333,10 @@ class TestServer:
             return thread.submit(asyncio.run, checking).result()
 
     def skip(self, duration: Duration) -> None:
-        """Lets time pass, for the node and the handlers. Sleeps, timeouts and schedules come in their turn."""
+        """Advances the clock of the node and the handlers.
+
+        Sleeps, timeouts and schedules that become due fire in order.
+        """
         parked = self._settle()
         self._skip_until(now_ms() + milliseconds(duration), parked)
 
@@ -314,12 +348,15 @@ class TestServer:
         answers: Answers = (),
         events: Mapping[str, Sequence[Any]] | None = None,
     ) -> Outcome[Any]:
-        """Skips to the next time of a schedule, and runs that time's task to its end as `run` does."""
+        """Advances the clock to the next run of a schedule.
+
+        Then runs the scheduled task until it ends, in the same way as `run`.
+        """
         unsent = {event: _bodies(event, bodies) for event, bodies in (events or {}).items()}
         parked = self._settle()
         schedule = self.client.get_schedule(name, user=user)
         if not schedule["next_times"]:
-            fault = "is paused" if schedule["paused"] else "has no next time"
+            fault = "is paused" if schedule["paused"] else "has no future run"
             raise AssertionError(f"the schedule {name!r} {fault}")
         due_at = schedule["next_times"][0]
         self._skip_until(ms_of(due_at), parked)
@@ -332,7 +369,7 @@ class TestServer:
         return self._finish(self.client.task(runs[0]["task_id"]), answers, unsent)
 
     def close(self) -> None:
-        """Stops the workers and the node, and deletes its data."""
+        """Stops the workers and the node, and deletes the node's data."""
         atexit.unregister(self.close)
         for worker, serving in self._serving:
             worker.stop()
@@ -346,7 +383,7 @@ class TestServer:
         values.skipped_ms = 0
 
     def __enter__(self) -> TestServer:
-        """A `with` block closes the server at its end."""
+        """Supports `with`. The server is closed when the block exits."""
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -362,9 +399,9 @@ class TestServer:
                 if serving.done():
                     serving.result()
             if self._node.poll() is not None:
-                raise MusterError(f"The node has ended: {self._log()}", "no_server")
+                raise MusterError(f"The test node exited unexpectedly: {self._log()}", "no_server")
             if time.monotonic() > end:
-                raise TimeoutError(f"waited in vain for {what()}")
+                raise TimeoutError(f"timed out while waiting for {what()}")
             time.sleep(_POLL_SECONDS)
 
     def _settle(self) -> _Parked:
@@ -466,7 +503,7 @@ def _comparable(outcome: Outcome) -> Outcome:
 
 def _bodies(name: str, bodies: Sequence[Any]) -> list[Any]:
     if not isinstance(bodies, list | tuple):
-        raise TypeError(f"events[{name!r}] must be a list of bodies")
+        raise TypeError(f"events[{name!r}] must be a list of event bodies")
     return list(bodies)
 
 
@@ -475,7 +512,9 @@ def _in_order(answers: Iterable[Any]) -> Callable[[Object], Any]:
 
     def answer_to(question: Object) -> Any:
         if not left:
-            raise AssertionError(f"no answer is left for the question {question.get('prompt')!r}")
+            raise AssertionError(
+                f"no answer is left for the question {question.get('prompt')!r}: add one to `answers`"
+            )
         return left.pop(0)
 
     return answer_to

@@ -16,7 +16,7 @@ from .._shared.values import Object, ms_of
 
 @dataclass(frozen=True)
 class TestAgent:
-    """An agent of another owner. `TestServer.agent` creates one."""
+    """An agent in a separate account, created by `TestServer.agent`."""
 
     # Keeps pytest from taking this class for a test.
     __test__ = False
@@ -26,7 +26,10 @@ class TestAgent:
     client: Client = field(compare=False, repr=False)
     """A client that acts as this agent."""
     env: dict[str, str] = field(compare=False, repr=False)
-    """The node's address and the agent's keys, as variables for a program that the test starts."""
+    """Environment variables with the node's URL and this agent's keys.
+
+    Pass them to any subprocess that your test starts.
+    """
 
 
 class _Account(NamedTuple):

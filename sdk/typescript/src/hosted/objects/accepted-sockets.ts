@@ -33,7 +33,7 @@ export class AcceptedSockets {
     const tags = [...new Set(given.map(String))];
     if (port.hasReceiver) throw new Error("This WebSocket was already accepted.");
     if (tags.length > TAGS_MAX || tags.some((tag) => tag.length > TAG_LENGTH_MAX))
-      throw new Error(`A WebSocket has at most ${TAGS_MAX} tags of ${TAG_LENGTH_MAX} characters.`);
+      throw new Error(`A WebSocket can have at most ${TAGS_MAX} tags, each with at most ${TAG_LENGTH_MAX} characters.`);
     port.save({ tags, autoResponse: this.autoResponse });
     this.#sockets.set(port, socket);
     port.listen({
@@ -52,7 +52,9 @@ export class AcceptedSockets {
 
   setAutoResponse(pair: WebSocketRequestResponsePair | undefined): void {
     if (pair && Math.max(pair.request.length, pair.response.length) > AUTO_RESPONSE_LENGTH_MAX)
-      throw new RangeError(`An auto-response and its request have ${AUTO_RESPONSE_LENGTH_MAX} characters at most.`);
+      throw new RangeError(
+        `An auto-response and its request can each have at most ${AUTO_RESPONSE_LENGTH_MAX} characters.`,
+      );
     if (JSON.stringify(pair) === JSON.stringify(this.autoResponse)) return;
     this.autoResponse = pair;
     for (const port of this.#sockets.keys()) port.save({ autoResponse: pair });

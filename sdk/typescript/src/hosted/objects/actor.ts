@@ -58,7 +58,10 @@ export class Actor {
     const { database } = this.options;
     // What it wrote would be rolled back with somebody else's work.
     if (database.isInTransaction && !this.gate.admits(currentScope().section))
-      throw new Error("The storage is in another event's transaction.");
+      throw new Error(
+        "The storage cannot be used while another event has an open transaction. Wait for that transaction to " +
+          "finish.",
+      );
     return database;
   }
 

@@ -57,7 +57,10 @@ export class Alarm {
 
   async fire({ entry, attempt, last, again }: Frame<"timer">): Promise<void> {
     if (entry.id !== ID)
-      return this.#run.log(`The timer for ${entry.call}() is from muster-agents' own Agent class, and does not run.`);
+      return this.#run.log(
+        `The timer for ${entry.call}() was skipped. It was created by the Agent class of muster-agents, but this ` +
+          "instance is now a Durable Object.",
+      );
     // Muster deletes the timer when this event ends.
     if (this.#timerAt === entry.at) this.#timerAt = undefined;
     const isDue = () => this.#metadata.get(ID) === entry.at;

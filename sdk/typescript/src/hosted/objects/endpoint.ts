@@ -50,7 +50,7 @@ function dispatch(object: Handlers, path: string[], args: unknown[] | undefined)
   const [name = ""] = path;
   if (name === "fetch") return serveRequest(object, args?.[0] as Request);
   if (!(object instanceof DurableObject || object instanceof WorkerEntrypoint))
-    throw new TypeError("Only a class that extends DurableObject or WorkerEntrypoint takes RPC calls.");
+    throw new TypeError("Only a class that extends DurableObject or WorkerEntrypoint can receive RPC calls.");
   if (RESERVED.includes(name)) throw new TypeError(`'${name}' is a reserved method and cannot be called over RPC.`);
   return access(object, path, args);
 }

@@ -83,7 +83,7 @@ export class Facets {
   #start(facet: Facet, name: string, options: StartupOptions): Actor {
     if (facet.failure) throw facet.failure.reason;
     const exported = exportedClasses.get(options.class);
-    if (!exported) throw new TypeError("The class of a facet comes from ctx.exports.");
+    if (!exported) throw new TypeError("The class of a facet must come from ctx.exports.");
     const { run } = this.#parent;
     const path = this.#pathOf(name);
     const database: Database = new Database("object", run.database.bytesMax, () => this.#save(facet.actor!));

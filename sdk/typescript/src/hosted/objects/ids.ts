@@ -68,7 +68,7 @@ export function instanceName(id: DurableObjectId): string {
   const own = nameIn(id.toString());
   const name = own && !/^#|\p{Cc}/u.test(own) ? own : `#${id.toString()}`;
   if (Buffer.byteLength(name) > NAME_BYTES_MAX)
-    throw new RangeError(`The name of a Durable Object has ${NAME_BYTES_MAX} bytes at most.`);
+    throw new RangeError(`The name of a Durable Object can have at most ${NAME_BYTES_MAX} bytes.`);
   return name;
 }
 

@@ -38,7 +38,11 @@ export class DurableObjectNamespace {
   }
 
   jurisdiction(name?: string): this {
-    if (name) throw new Error("Muster has no jurisdictions: all data is where its store is.");
+    if (name)
+      throw new Error(
+        "Muster does not support jurisdictions, because it keeps all data in one store. Remove the call to " +
+          "jurisdiction().",
+      );
     return this;
   }
 

@@ -18,7 +18,7 @@ function sinkOf(socket: NetworkSocket): Sink {
     send: (message) =>
       whenOpen(() =>
         socket.bufferedAmount > UNREAD_BYTES_MAX
-          ? socket.close(1013, "what is sent is not read")
+          ? socket.close(1013, "the receiver is reading too slowly")
           : socket.send(message),
       ),
     close: (code, reason) =>

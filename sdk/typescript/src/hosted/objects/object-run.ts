@@ -121,7 +121,7 @@ export class ObjectRun extends Run {
       case "timer":
         return this.#alarm.fire(event);
       default:
-        throw new Error("Only the code of its own project can call a Durable Object");
+        throw new Error("A Durable Object can only be called by code in the same project");
     }
   }
 

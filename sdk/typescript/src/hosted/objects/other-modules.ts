@@ -14,5 +14,5 @@ export class NonRetryableError extends Error {
 }
 
 export function connect(): never {
-  throw new Error("Muster has no cloudflare:sockets. Use node:net or node:tls.");
+  throw new Error("Muster does not support cloudflare:sockets. Use node:net or node:tls.");
 }

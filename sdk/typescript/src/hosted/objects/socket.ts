@@ -122,7 +122,7 @@ export class WebSocket extends EventTarget {
     if (isReserved && !port.peer.hasSentClose)
       throw new DOMException(`Invalid WebSocket close code: ${code}.`, "InvalidAccessError");
     if (Buffer.byteLength(String(reason)) > REASON_BYTES_MAX)
-      throw new DOMException(`A close reason has ${REASON_BYTES_MAX} bytes at most.`, "SyntaxError");
+      throw new DOMException(`A close reason can have at most ${REASON_BYTES_MAX} bytes.`, "SyntaxError");
     this.#wasClosedByCode = true;
     port.close(code ?? NO_STATUS, String(reason));
   }

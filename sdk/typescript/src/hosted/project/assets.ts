@@ -54,11 +54,13 @@ export class Assets {
     const folder = (this.#folder = findFolder(config));
     this.#config = config.assets ?? {};
     if (folder === undefined) return;
-    if (!existsSync(folder)) warn(`the folder of assets ${folder} does not exist`);
+    if (!existsSync(folder))
+      warn(`the assets folder ${folder} does not exist: build the assets, or correct assets.directory`);
     if (existsSync(path.join(folder, ".assetsignore"))) this.#ignored.add(readText(path.join(folder, ".assetsignore")));
     this.#ignored.add(NEVER_SERVED);
     for (const name of ["_headers", "_redirects"])
-      if (existsSync(path.join(folder, name))) warn(`the assets' file ${name} is not applied`);
+      if (existsSync(path.join(folder, name)))
+        warn(`the file ${name} in the assets folder is not supported, so its rules are ignored`);
   }
 
   /** Whether the request goes here, and not to the default export. */

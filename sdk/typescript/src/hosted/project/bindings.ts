@@ -103,10 +103,12 @@ export function reportMissing(config: Config): void {
   for (const [kind, section] of Object.entries(config).filter(([key]) => !["vars", "define", "alias"].includes(key))) {
     const names = namesIn(section, KINDS_WITH_NAME.includes(kind) ? "name" : "binding");
     if (names.length === 0 && !ACCEPTED_KEYS.has(kind) && !isEmpty(section))
-      warn(`"${kind}" in the configuration is not used`);
+      warn(`"${kind}" in the configuration is not used by Muster`);
     for (const name of names) {
       if (env[name] !== undefined && typeof env[name] !== "string") continue;
-      const problem = `Muster cannot give the binding ${name} (${kind}). Supply your own in ${OWN_FILE}: export default { ${name}: … }`;
+      const problem =
+        `Muster cannot provide the binding ${name} (${kind}). Supply your own in ${OWN_FILE}: export default { ` +
+        `${name}: … }`;
       warn(problem);
       env[name] = unavailable(problem);
     }
@@ -114,9 +116,10 @@ export function reportMissing(config: Config): void {
   for (const name of config.secrets?.required ?? [])
     if (env[name] === undefined) warn(`the secret ${name} is not set: put it into .dev.vars or the environment`);
   if (config.migrations?.some((migration) => migration.transferred_classes))
-    warn("transferred_classes move no data: a class has that of its name");
+    warn("transferred_classes does not move any data: each class uses the data that is stored under its own name");
   for (const [name, { renamed_to: to }] of Object.entries(config.exports ?? {}))
-    if (to) warn(`keep ${name} in "exports": the data of ${to} stays under that name`);
-  if (config.triggers?.crons?.length) warn("triggers.crons do not run: use an agent's schedule() or an object's alarm");
-  if (config.queues?.consumers?.length) warn("queues.consumers do not run");
+    if (to) warn(`keep ${name} in "exports", because the data of ${to} is still stored under that old name`);
+  if (config.triggers?.crons?.length)
+    warn("triggers.crons do not run on Muster: use an agent's schedule() or a Durable Object alarm");
+  if (config.queues?.consumers?.length) warn("queues.consumers do not run on Muster");
 }

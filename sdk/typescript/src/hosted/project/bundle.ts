@@ -101,7 +101,7 @@ export async function loadProject(config: Config): Promise<Record<string, unknow
       plugins: [{ name: "muster", setup: (plugin) => addModules(plugin, config) }],
     });
     return (await import(pathToFileURL(outfile).href).catch((error: unknown) => {
-      throw new Error(`${config.main} does not load: ${inspect(error)}`, { cause: error });
+      throw new Error(`${config.main} failed to load: ${inspect(error)}`, { cause: error });
     })) as Record<string, unknown>;
   } finally {
     await rm(folder, { recursive: true });

@@ -32,7 +32,7 @@ export function notExported(main: string, name: string, exported: string[]): str
   const letters = (text: string) => text.toLowerCase().replaceAll(/[-_\s]/g, "");
   const similar = exported.find((other) => other !== name && letters(other) === letters(name));
   const hint = similar === undefined ? "" : `; it exports ${similar}`;
-  return `${main} does not export the class ${name}, which the configuration names${hint}`;
+  return `${main} does not export the class ${name}, which the configuration requires${hint}`;
 }
 
 /** `classOf` throws at a name that is no class. That comes first, since a misspelt name looks like a second class. */

@@ -104,7 +104,7 @@ function select(all: Record<string, unknown>, environment: string | undefined): 
   const { env, ...top } = all;
   if (environment === undefined) return top;
   const chosen = isPlain(env) && env[environment];
-  if (!isPlain(chosen)) throw new Error(`it has no environment ${environment}`);
+  if (!isPlain(chosen)) throw new Error(`the configuration has no environment ${environment}`);
   const name = `${typeof top.name === "string" ? top.name : "worker"}-${environment}`;
   return { ...Object.fromEntries(Object.entries(top).filter(([key]) => INHERITED.includes(key))), name, ...chosen };
 }
@@ -119,7 +119,7 @@ function checkList(key: string, list: unknown, fields: string[]): void {
 function checkAssets(assets: unknown = {}): void {
   if (!isPlain(assets)) throw new Error("assets must be an object");
   for (const [key, value] of Object.entries(assets)) {
-    const [expected, fits] = ASSET_KEYS.get(key) ?? ["left out: it is not known", () => false];
+    const [expected, fits] = ASSET_KEYS.get(key) ?? ["removed, because it is not a known option", () => false];
     if (!fits(value)) throw new Error(`assets.${key} must be ${expected}`);
   }
 }
@@ -127,9 +127,9 @@ function checkAssets(assets: unknown = {}): void {
 export function readConfig(file: string, environment?: string): Config {
   try {
     const all = parse(file);
-    if (!isPlain(all)) throw new Error("it must hold an object");
+    if (!isPlain(all)) throw new Error("the configuration must be an object");
     const config = { ...select(all, environment), folder: path.resolve(path.dirname(file)) } as Config;
-    if (typeof config.main !== "string") throw new Error('"main" must name the entry point');
+    if (typeof config.main !== "string") throw new Error('"main" must be the path of the entry point');
     checkList("durable_objects.bindings", config.durable_objects?.bindings, ["name", "class_name"]);
     checkList("kv_namespaces", config.kv_namespaces, ["binding"]);
     checkList("services", config.services, ["binding", "service"]);

@@ -61,7 +61,7 @@ export type KvStub = {
 function checked(key: string): string {
   const name = String(key);
   if (name === "" || Buffer.byteLength(name) > KEY_BYTES_MAX)
-    throw new TypeError(`A KV key has 1 to ${KEY_BYTES_MAX} bytes.`);
+    throw new TypeError(`A KV key must have 1 to ${KEY_BYTES_MAX} bytes.`);
   return name;
 }
 
@@ -69,7 +69,7 @@ function expirationOf({ expiration, expirationTtl }: PutOptions): number | null 
   if (expiration === undefined && expirationTtl === undefined) return null;
   const seconds = Math.floor(Number(expirationTtl ?? expiration));
   if (!(seconds > 0 && Number.isFinite(seconds)))
-    throw new TypeError("A KV expiration is a positive number of seconds.");
+    throw new TypeError("A KV expiration must be a positive number of seconds.");
   return expirationTtl === undefined ? seconds : Math.floor(Date.now() / 1_000) + seconds;
 }
 

@@ -43,7 +43,7 @@ function bodyOf(incoming: IncomingMessage): ReadableStream {
     const { value } = await chunks.next();
     if (!value) return controller.close();
     if ((bytes += value.length) > BODY_BYTES_MAX)
-      throw new RangeError(`A request's body has ${BODY_BYTES_MAX} bytes at most`);
+      throw new RangeError(`A request body can have at most ${BODY_BYTES_MAX} bytes`);
     controller.enqueue(new Uint8Array(value));
   };
   return new ReadableStream({ pull }, { highWaterMark: 0 });

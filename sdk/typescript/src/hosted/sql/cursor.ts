@@ -6,15 +6,17 @@ import type { QueryResult } from "./statement.js";
 export type SqlValue = string | number | bigint | ArrayBuffer | null;
 /** The value of a query's parameter. */
 export type SqlBinding = SqlValue | boolean | ArrayBufferView | undefined;
-/** A row, by the names of its columns. */
+/** A result row, keyed by column name. */
 export type SqlRow = Record<string, SqlValue>;
 
-/** The rows of a query. */
+/** An iterator over the result rows of a query. */
 export class SqlCursor<Row = SqlRow> implements IterableIterator<Row> {
   readonly columnNames: string[];
-  /** An estimate: the rows that were returned, or scanned without an index. */
+  /**
+   * The estimated number of rows read. The estimate counts rows that were returned or were scanned without an index.
+   */
   readonly rowsRead: number;
-  /** Without entries of indexes. */
+  /** The number of rows written, excluding index entries. */
   readonly rowsWritten: number;
   readonly #rows: IterableIterator<SqlValue[]>;
 
@@ -26,7 +28,7 @@ export class SqlCursor<Row = SqlRow> implements IterableIterator<Row> {
     this.#rows = rows.values();
   }
 
-  /** The next row. */
+  /** Returns the next row. */
   next(): IteratorResult<Row, undefined> {
     const row = this.#rows.next();
     if (row.done) return { done: true, value: undefined };
@@ -40,17 +42,17 @@ export class SqlCursor<Row = SqlRow> implements IterableIterator<Row> {
     return this;
   }
 
-  /** Keeps it from being stored as its fields. */
+  /** Prevents a cursor from being serialized as a plain object. */
   get [Symbol.toStringTag](): string {
     return "SqlCursor";
   }
 
-  /** The remaining rows. */
+  /** Returns the remaining rows. */
   toArray(): Row[] {
     return [...this];
   }
 
-  /** The only row. Throws unless there is exactly one. */
+  /** Returns the only row of the result. Throws an error if the result does not have exactly one row. */
   one(): Row {
     const rows = this.toArray();
     if (rows.length !== 1)
@@ -60,7 +62,7 @@ export class SqlCursor<Row = SqlRow> implements IterableIterator<Row> {
     return rows[0]!;
   }
 
-  /** The remaining rows as arrays. */
+  /** Returns the remaining rows as arrays of column values. */
   raw(): IterableIterator<SqlValue[]> & { toArray(): SqlValue[][] } {
     return Object.assign(this.#rows, { toArray: () => [...this.#rows] });
   }

@@ -14,7 +14,7 @@ import { type Bindable, query } from "./statement.js";
 const APPLICATION_ID = 0x4d_53_54_52;
 const BEGIN = "SAVEPOINT _cf_work";
 
-/** SQLite has refused or failed the `query`. */
+/** A SQLite query failed. `query` contains the SQL text. */
 export class SqlError extends Error {
   override name = "SqlError";
 
@@ -44,7 +44,7 @@ function bindable(value: SqlBinding, dialect: Dialect): Bindable {
   if (dialect === "object" && typeof value !== "bigint") return String(value);
   if (typeof value === "boolean") return BigInt(value);
   if (dialect === "agent" && typeof value === "bigint" && BigInt.asIntN(64, value) === value) return value;
-  throw new TypeError(`This ${typeof value} cannot be bound`);
+  throw new TypeError(`This ${typeof value} cannot be bound as a SQL parameter`);
 }
 
 export class Database {

@@ -3,7 +3,7 @@
 import { deserializeData, serializeData } from "../clone.js";
 import type { Database } from "./database.js";
 
-/** Which keys `list` gives. */
+/** The options that select which keys `list` returns. */
 export interface ListOptions {
   start?: string | undefined;
   startAfter?: string | undefined;
@@ -13,7 +13,7 @@ export interface ListOptions {
   limit?: number | undefined;
 }
 
-/** The instance's keys and values, without promises. */
+/** The synchronous key-value store of an instance. */
 export class KeyValues {
   readonly #database: () => Database;
   readonly #table: string;
@@ -29,7 +29,7 @@ export class KeyValues {
     return database.hasTable(this.#table) ? database : undefined;
   }
 
-  /** The value of a key. */
+  /** Returns the value of a key. */
   get<T = unknown>(key: string): T | undefined {
     const [row] =
       this.#existing()?.run<{ value: string }>(`SELECT value FROM ${this.#table} WHERE key = ?`, String(key)) ?? [];
@@ -44,12 +44,12 @@ export class KeyValues {
     database.run(`INSERT OR REPLACE INTO ${this.#table} VALUES (?, ?)`, String(key), text);
   }
 
-  /** Deletes a key, and returns whether there was one. */
+  /** Deletes a key, and returns whether it existed. */
   delete(key: string): boolean {
     return this.#existing()?.run(`DELETE FROM ${this.#table} WHERE key = ?`, String(key)).rowsWritten === 1;
   }
 
-  /** The keys and their values, in the order of the keys' UTF-8. */
+  /** Returns the keys and their values, sorted by the UTF-8 bytes of the keys. */
   list<T = unknown>({
     start,
     startAfter,

@@ -125,7 +125,8 @@ export function query(database: number, sql: string, bindings: Bindable[], hasBi
       try {
         const isLast = hasNoStatement(memory(rest, start + length - rest));
         const wanted = functions().sqlite3_bind_parameter_count(statement);
-        if (!isLast && wanted > 0) throw new Error("Of several SQL statements, only the last can have parameters.");
+        if (!isLast && wanted > 0)
+          throw new Error("If a query has several SQL statements, only the last statement can have parameters.");
         if (isLast && wanted !== bindings.length) throw new Error("Wrong number of parameter bindings for SQL query.");
         const result = run(database, statement, isLast ? bindings : [], hasBigInts);
         if (isLast) return result;
