@@ -66,7 +66,7 @@ test("a connection's state keeps what JSON would lose, before and after a sleep"
 test("setState throws at a Set or Map, and turns other values into JSON at once", () => {
   const { state, sent } = sharedState();
   assert.throws(() => state.set({ members: new Set([1]) }), /the Set at "members"/);
-  assert.throws(() => state.set(new Map()), /the Map becomes/);
+  assert.throws(() => state.set(new Map()), /the Map would become/);
   state.set({ status: "failed", error: new Error("no"), others: [/a/, Promise.resolve(), new ArrayBuffer(1)] });
   const expected = { status: "failed", error: {}, others: [{}, {}, {}] };
   assert.deepEqual(state.get(), expected);

@@ -63,7 +63,9 @@ class Spellings(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(schedule(at=day, time_zone="UTC")["at"], "2031-03-01T00:00:00")
         self.assertRaisesRegex(InvalidRequest, "time_zone", schedule, at=day)
         self.assertRaisesRegex(InvalidRequest, "cron", schedule, at=time(9))
-        self.assertRaisesRegex(InvalidRequest, "after: a duration", schedule, after=day)
+        self.assertRaisesRegex(
+            InvalidRequest, "after: this date is not valid: a duration", schedule, after=day
+        )
         request = schedule(every_ms=hour, deadline_ms=hour)
         self.assertEqual([request["every_ms"], request["task"]["deadline_ms"]], [3_600_000] * 2)
         fields = fields_of({"created_before": day, "created_after": hour})

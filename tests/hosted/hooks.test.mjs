@@ -228,7 +228,7 @@ describe("hooks of hosted agents", { concurrency: true }, () => {
       bigint: /result has a BigInt at "id".*String\(value\)/,
       bigintState: /state has a BigInt at "id"/,
       bigintPayload: /timer has a BigInt at "payload"/,
-      setInState: /the Set at "members" becomes \{\}/,
+      setInState: /the Set at "members" would become \{\}/,
       functionInConnection: /Could not serialize/,
       payload: /payload/,
     };

@@ -80,7 +80,7 @@ export const STEP_CASES = {
     const left = async (task) => (await task.steps()).filter(({ left_behind }) => left_behind).map(({ name }) => name);
     assert.deepEqual([project.notes(declared), await left(declared)], [["charge"], []]);
     assert.deepEqual([project.notes(silent), await left(silent)], [["charge", "pay"], ["charge"]]);
-    await worker.says(/did not reach the recorded 'charge'/);
+    await worker.says(/did not reach the recorded operations 'charge'/);
     assert.match(JSON.stringify(await project.get(`/tasks/${silent.id}/timeline`)), /left_behind.*charge/);
   },
 
