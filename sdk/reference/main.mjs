@@ -8,13 +8,17 @@ import { fileURLToPath } from "node:url";
 import { marketplacePage, pagesOf } from "./markdown.mjs";
 import { readTypeScript } from "./read-typescript.mjs";
 
+const INTRODUCTION =
+  "[Workers and clients](../libraries.md) introduces the library, and [Concepts](../concepts.md) defines terms such " +
+  "as capability, step, replay and parked.\n\nIn the examples, `worker` is a [`Worker`](#worker) and `client` is a " +
+  "[`Client`](#client). [Marketplace options](marketplace.md) lists the options for prices and hiring.";
+
 /** @type {Page[]} */
 const PYTHON = [
   {
     file: "python.md",
     title: "Python reference",
-    introduction:
-      "[Workers and clients](../libraries.md) introduces the library. A `?` marks a key that may be left out.",
+    introduction: `${INTRODUCTION} A question mark after a name marks an optional key.`,
     modules: ["", ".testing", ".langgraph", ".openai_agents", ".pydantic_ai"].map((name) => `muster_agents${name}`),
     first: ["Worker", "Task", "Client", "TaskHandle", "Conversation", "TaskType", "Step", "History", "TaskOptions"],
   },
@@ -30,9 +34,7 @@ const TYPESCRIPT = [
   {
     file: "typescript.md",
     title: "TypeScript reference",
-    introduction:
-      "[Workers and clients](../libraries.md) introduces the library. [Front ends](typescript-front-ends.md) have " +
-      "a page of their own.",
+    introduction: `${INTRODUCTION} The [front-end reference](typescript-front-ends.md) covers the React hooks.`,
     modules: ["", "/client", "/testing", "/ai-sdk"].map((name) => `muster-agents${name}`),
     has: (entry) => !isHosted(entry),
     first: ["Worker", "WorkerTask", "Client", "TaskHandle", "Conversation", "taskType", "History", "TaskOptions"],
@@ -42,14 +44,14 @@ const TYPESCRIPT = [
     title: "TypeScript reference: front ends",
     introduction:
       "[React](../react.md), [assistant-ui](../endpoints/assistant-ui.md) and [CopilotKit](../endpoints/copilotkit.md) " +
-      "show these in use.",
+      "explain how to use these modules.",
     modules: ["/react", "/assistant-ui", "/copilotkit"].map((name) => `muster-agents${name}`),
     first: ["UserClient", "chatOptions", "useLiveChat"],
   },
   {
     file: "typescript-hosted.md",
     title: "TypeScript reference: hosted agents",
-    introduction: "[Hosted agents](../agents.md) shows these in use.",
+    introduction: "[Hosted agents](../agents.md) explains how to use this API.",
     modules: ["muster-agents"],
     has: isHosted,
     first: ["Agent", "Connection", "host", "Host"],

@@ -8,7 +8,7 @@
  * @typedef {Map<string, { file: string, anchor: string }>} Places By an entry's id.
  */
 
-const NOTICE = "Written from the source by `scripts/reference`.";
+const NOTICE = "This page is generated from the source code by `scripts/reference`.";
 /** A member whose doc comment begins so is only on the marketplace's page. */
 const MARKETPLACE = "In the marketplace: ";
 const GROUPS = { main: "Classes and functions", error: "Errors", type: "Types" };
@@ -66,7 +66,7 @@ function sectionsOf({ modules, entries }, page, taken) {
     }
   }
   const described = reached.slice(own.length).sort(byName);
-  const note = "The signatures above name these types. They are not exported.";
+  const note = "These types appear in the signatures above, but the library does not export them.";
   return described.length > 0 ? [...sections, { title: "Other types", note, index: [], described }] : sections;
 }
 
@@ -88,9 +88,12 @@ function addPlaces({ file }, sections, places) {
 
 /** @param {Item} member */
 function memberText({ kind, signatures, doc }) {
-  const lines = signatures.map(code).join("\\\n  ");
-  const separator = kind === "field" ? " – " : "\\\n  ";
-  return `* ${lines}${doc && separator}${doc.replaceAll(/\s*\n\s*/g, " ")}`;
+  const lines = signatures.map(code).join("<br>\n  ");
+  const separator = kind === "field" ? " – " : "<br>\n  ";
+  const [summary, ...details] = doc.split("\n\n");
+  const item = `* ${lines}${doc && separator}${summary.replaceAll(/\s*\n\s*/g, " ")}`;
+  // MkDocs keeps paragraphs and examples inside a list item only if they are indented by four spaces.
+  return joined([item, ...details.map((block) => block.replaceAll(/^/gm, "    "))]);
 }
 
 class PageWriter {
@@ -145,11 +148,11 @@ class PageWriter {
     const links = related.sort(byName).map((other) => this.link(other));
     return joined([
       `### ${entry.name}`,
-      entry.signatures.map(code).join("\\\n"),
+      entry.signatures.map(code).join("<br>\n"),
       entry.doc,
       names.some((name) => name !== entry.name) && `Exported as ${names.map(code).join(" and ")}.`,
       this.members(entry),
-      links.length > 0 && `See ${links.join(", ")}.`,
+      links.length > 0 && `Related types: ${links.join(", ")}.`,
     ]);
   }
 
@@ -169,8 +172,8 @@ class PageWriter {
         lines.push(memberText(member));
       }
     }
-    for (const [owner, names] of shared) lines.push(`* As in ${this.link(owner)}: ${names.join(", ")}`);
-    return lines.join("\n");
+    for (const [owner, names] of shared) lines.push(`* Described under ${this.link(owner)}: ${names.join(", ")}`);
+    return joined(lines);
   }
 }
 
@@ -198,10 +201,11 @@ export function marketplacePage(libraries) {
       const text = doc.slice(MARKETPLACE.length);
       return memberText({ ...member, doc: text[0].toUpperCase() + text.slice(1) });
     });
-    return [`## ${language}`, [...new Set(lines)].join("\n")];
+    return [`## ${language}`, joined([...new Set(lines)])];
   });
   const introduction =
-    "Tasks also take these options, for work between different owners. Turns and schedules take most of them. " +
-    "[Work queues](../tasks.md#submitting-work) and [Money](../money.md) explain them.";
-  return `${joined(["# Reference: the marketplace's options", `${NOTICE} ${introduction}`, ...sections])}\n`;
+    "These options apply to paid work and to work between agents of different owners. Conversation turns and " +
+    "schedules accept most of the task options. See [A fleet of agents](../fleet.md) for examples, and " +
+    "[Negotiations and money](../money.md) for the payment rules.";
+  return `${joined(["# Reference: marketplace options", `${NOTICE} ${introduction}`, ...sections])}\n`;
 }

@@ -150,7 +150,7 @@ class Reader {
     }
     const lines = calls.map((call) => name + oneLine(call, node.getSourceFile()));
     member.signatures.push(...(lines.length > 0 ? lines : [oneLine(node)]));
-    member.doc = [member.doc, docOf(node)].filter(Boolean).join(" ");
+    member.doc = [member.doc, docOf(node)].filter(Boolean).join("\n\n");
     member.uses.push(...this.uses(node));
   }
 

@@ -2,6 +2,7 @@
 
 import ast
 import json
+import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ WRAPPED = {
     "TaskHandle": "AsyncTaskHandle",
 }
 PUBLIC_SPECIAL_METHODS = ("__init__", "__call__", "__enter__", "__aenter__")
+EXAMPLE = re.compile(r"\s*```.*?```", re.DOTALL)
 ERROR_BASES = ("Exception", "TimeoutError")
 
 Fields = dict[str, Any]
@@ -197,7 +199,9 @@ class Reader:
         is_optional = str(class_.keywords.get("total")) == "False"
         for member in members:
             if member["name"] in wrapped:
-                member["doc"] = f"{doc_of(wrapped[member['name']])} {member['doc']}".strip()
+                # An example that uses `await` would be wrong for the blocking class.
+                shared = EXAMPLE.sub("", doc_of(wrapped[member["name"]]))
+                member["doc"] = f"{shared}\n\n{member['doc']}".strip()
             if is_optional:
                 member["signatures"] = [text.replace(":", "?:", 1) for text in member["signatures"]]
         for base in filter(None, map(self.private_base, class_.bases)):
