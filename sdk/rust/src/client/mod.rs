@@ -167,8 +167,9 @@ impl Client {
         let body = json!({ "peerId": user, "targets": targets, "metadata": claims, "tags": tags, "expiresInSec": seconds });
         match self.api.post("/v1/tokens", &body).await {
             Err(error) if error.code() == Some("unauthorized") => {
-                let advice = "Only an app's agent for end users can create end-user tokens. Use the key of that \
-                     agent, which `muster init` creates.";
+                let advice = "This key is not allowed to create end-user tokens. Use the key that `muster init` \
+                     creates, or the key of the agent that your app has authorised to act for its end \
+                     users.";
                 Err(Error::coded("unauthorized", format!("{advice} The server responded: {error}")))
             }
             issued => Ok(text(&issued?["token"]).to_owned()),

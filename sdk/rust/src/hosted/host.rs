@@ -140,7 +140,7 @@ impl Host {
         }
         tokio::select! {
             drained = running.drain() => drained,
-            () = signals.next() => Err(Error::new("interrupted while draining")),
+            () = signals.next() => Err(Error::new("the host was interrupted while draining (waiting for its work to finish before shutdown)")),
         }
     }
 
@@ -213,8 +213,8 @@ impl Running {
     /// Fails if the shutdown takes more than a minute, and for the same reasons as [`Running::ended`].
     pub async fn drain(mut self) -> Result {
         self.drain.cancel();
-        tokio::time::timeout(DRAIN_WITHIN, self.ended())
-            .await
-            .map_err(|_| Error::new("draining timed out"))?
+        tokio::time::timeout(DRAIN_WITHIN, self.ended()).await.map_err(|_| {
+            Error::new("draining timed out: the host's work did not finish before the shutdown deadline")
+        })?
     }
 }

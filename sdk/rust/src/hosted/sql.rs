@@ -114,7 +114,7 @@ impl Database {
         let file = connection.serialize(MAIN_DB)?;
         limits::check("the database", file.len(), outlet.link.sizes().database_bytes_max)?;
         if file.len() % PAGE_BYTES != 0 {
-            return Err(Error::new("the page size cannot be changed"));
+            return Err(Error::new("the page size cannot be changed in an agent's SQLite database"));
         }
         let mut before = self.image.chunks(PAGE_BYTES);
         let changed: Vec<_> =

@@ -70,8 +70,9 @@ impl<A: Agent> Context<A> {
         }
         let agent = self.shared.agent.upgrade().ok_or_else(stopped)?;
         let writing = self.shared.writing.lock();
-        let _changing =
-            writing.state.try_borrow_mut().map_err(|_| Error::new("state updates cannot be nested"))?;
+        let _changing = writing.state.try_borrow_mut().map_err(|_| {
+            Error::new("state updates cannot be nested: finish the current update before you start another")
+        })?;
         let (next, given) = change(&self.state())?;
         let (writer, written) = write.unzip();
         agent.validate(&next, writer.map_or(Source::Server, Source::Client))?;

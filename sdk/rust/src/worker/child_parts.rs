@@ -127,9 +127,9 @@ impl ChildParts {
 
     fn unreadable(&self, code: &'static str, why: &str) -> Result {
         let message = format!(
-            "the output of the child task {} cannot be relayed, because its stream has {why}. To use \
-             the child's result, retry this task without `stream`. To run and pay for a new child, retry \
-             with `from` set to this call",
+            "the output of the child task {} cannot be relayed, because its stream has {why}. To reuse \
+             the child's result, remove `stream` from the call and retry this task. To run and pay for a \
+             new child task instead, set the retry's `from` option to the step number of the call",
             self.child
         );
         Err(Error::coded(code, message))

@@ -145,8 +145,8 @@ fn warn_if_withdrawn(attempt: &Attempt, capability: &str, id: &str) -> Result {
     if is_withdrawn && scope != ROOT {
         (attempt.log)(&format!(
             "task {}: the cleanup '{capability}' will not run, because an earlier run of this step \
-             withdrew it. Call defer() and withdraw() outside the step, so that the cleanup applies to \
-             every try.",
+             withdrew it with withdraw(). Call defer() and withdraw() outside the step, so that the \
+             cleanup stays registered when the step is retried.",
             attempt.id()
         ));
     }

@@ -109,7 +109,8 @@ async fn publish(task: &Task, channel: &str, data: Value) -> Result {
     match published {
         Err(error) if error.code() == Some("unauthorized") => {
             let advice = format!(
-                "To publish, bind this agent to an app with `muster app bind APP {}`.",
+                "Only an agent that is bound to an app can publish to channels. Bind this agent to an app \
+                 with `muster app bind APP {}`.",
                 task.0.agent.id
             );
             Err(Error::coded("unauthorized", format!("{advice} The server responded: {error}")))

@@ -176,8 +176,8 @@ impl Namesakes {
 fn repeated(name: &str, what: &str) -> Error {
     Error::diverged(format!(
         "'{name}' {what} an operation of an earlier attempt, because the arguments or the order of \
-         operations changed. Compute amounts and payloads in a step, and wrap each parallel branch in a \
-         step that has an id"
+         operations changed. To keep the arguments the same, compute them in a step. To keep the order \
+         the same, wrap each parallel branch in a step that has an id"
     ))
 }
 

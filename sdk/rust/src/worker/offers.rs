@@ -38,7 +38,8 @@ pub async fn bargain(task: Task, capability: String, price: Amount, floor: Amoun
         }
         let example = json!({ "capability": capability });
         Move::Reject(format!(
-            "the terms must name a negotiable capability and nothing else, such as {example}"
+            "the offer's `terms` must contain only a capability whose price is negotiable, such as \
+             {example}"
         ))
     };
     answer(&task, choose).await.map(|_| Value::Null)

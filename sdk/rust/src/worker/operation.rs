@@ -106,8 +106,8 @@ impl Operation {
             .flatten()
         {
             (attempt.log)(&format!(
-                "task {}: step '{name}' wrote too much output to store, so that output is missing from \
-                 this retry",
+                "task {}: step '{name}' wrote too much output to store. This retry reuses the step's \
+                 result, but cannot stream the step's output again",
                 attempt.id()
             ));
         }

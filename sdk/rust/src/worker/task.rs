@@ -124,7 +124,8 @@ impl Task {
     pub async fn part(&self, part: Value) -> Result {
         if matches!(text(&part["type"]), "" | "step") {
             return Err(Error::fatal(
-                "a part must be an object with a `type`. The type 'step' is reserved for task.step()",
+                "a part must be an object with a `type` field whose value is not 'step', which is \
+                 reserved for task.step()",
             ));
         }
         self.0.write(checked_depth("a part", part)?).await

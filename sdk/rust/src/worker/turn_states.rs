@@ -26,7 +26,8 @@ pub async fn read(attempt: &Attempt, name: &str) -> Result<Value> {
 pub fn keep(attempt: &Attempt, name: &str, state: Value) -> Result {
     if attempt.scope()? != ROOT {
         return Err(Error::fatal(
-            "call keep() outside steps and races, because a replay does not run the code inside them",
+            "keep() was called inside task.step() or task.race(), where a replay could skip it: call \
+             keep() outside steps and races",
         ));
     }
     let state = checked_depth("a state", state)?;

@@ -22,7 +22,8 @@ export type Result = ReturnType<typeof ai.streamText<ai.ToolSet>>;
 const REFUSED = {
   experimental_transform:
     "clients would receive the untransformed text. Transform the text in a model middleware instead",
-  experimental_steering: "its messages would be missing from a replay. Use the `steering` option instead",
+  experimental_steering:
+    "the messages that this option adds would be missing from a replay. Use the `steering` option instead",
   experimental_toolCallers: "the tools would run outside steps, so a replay would repeat them",
   streamRetries: "use maxRetries instead, which also retries errors within a stream",
   "timeout.chunkMs": "the AI SDK receives each response only after it is complete. Use stepMs instead",

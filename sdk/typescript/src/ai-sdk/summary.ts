@@ -34,8 +34,9 @@ export function checkedSummary(given: SummaryOptions | true, hasMemory: boolean)
   // Without a memory, each turn would pay for a summary of the whole conversation.
   if (!hasMemory)
     throw new Fatal(
-      "`summary` requires a memory. Call run() outside a step, and do not set memory: null. If you pass `prompt` " +
-        "or `messages`, also set `memory` to a name",
+      "`summary` requires a memory (the messages that run() stores between turns), but this run has no memory. " +
+        "Call run() outside a step, and do not set `memory: null`. If you pass `prompt` or `messages`, also set " +
+        "`memory` to a name",
     );
   const options = given === true ? {} : given;
   warnOfUnknown("a summary", options, ["afterTurns", "keepTurns", "model", "prompt"]);

@@ -65,7 +65,11 @@ export class Branches {
     const answer = earlier.slice(earlier.findLastIndex(({ role }) => role === "user") + 1);
     const task = answer.map(({ id }) => TASK_ID.exec(id)?.[0]).find(Boolean);
     if (task) return task;
-    throw new InvalidRequest("This branch cannot be continued. Regenerate its last answer first.", "unknown_branch");
+    throw new InvalidRequest(
+      "This branch of the conversation cannot be continued, because Muster cannot identify the task that wrote " +
+        "the last answer. Regenerate that answer first.",
+      "unknown_branch",
+    );
   }
 
   #siblings({ id }: RunMessage): TreeNode["message"][] {

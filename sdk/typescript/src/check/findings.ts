@@ -20,7 +20,7 @@ export interface Finding {
 }
 
 const NEW_VERSION = "Undo the change, or declare a new version and keep old workers until these tasks have ended.";
-const BY_HAND = "Compare the old and the new code manually from that point on.";
+const BY_HAND = "Manually compare the old and the new code for the part of the handler that was not checked.";
 
 const finding = (verdict: Verdict, reason: string, step: string | null, problem: string, advice: string): Finding => ({
   verdict,
@@ -35,7 +35,7 @@ export const RESUMED = finding(
   "resumed",
   "resumed",
   null,
-  "The task resumed during the check.",
+  "The task resumed during the check, so it could not be checked.",
   "Run the check again.",
 );
 
@@ -81,8 +81,8 @@ export function judge(attempt: CheckAttempt, streamed: Part[]): Finding {
   const outer = hiding?.path[1];
   if (!outer) return OK;
   const problem =
-    `Not checked past the ${named(outer.operation.kind, outer.label)}, because the check would have to run its ` +
-    "code.";
+    `Not checked past the ${named(outer.operation.kind, outer.label)}. That operation would have to run again, and ` +
+    "the check only replays recorded results.";
   return finding("unchecked", "unfinished_step", outer.label, problem, BY_HAND);
 }
 

@@ -43,8 +43,8 @@ export async function declare<View>(
     if (!stored || lost.some((names) => (valueAt(stored, names) ?? null) !== null))
       throw new InvalidRequest(problem, "invalid_payload");
     warnings.push(
-      `${problem}. The value was ignored because this rule or schedule already exists without it. Correct the ` +
-        "value, because a new declaration would be rejected.",
+      `${problem}. The invalid value was ignored, because this rule or schedule already exists and does not have ` +
+        "that field. Correct the value: creating a new rule or schedule with it would fail.",
     );
   }
   const declared = await api.request<View & { name: string; warnings?: string[] }>("PUT", path, request);

@@ -47,7 +47,8 @@ export function asScheduledInput(input: unknown, isTyped: boolean, hasOptions: b
   if (isTyped && isDocument && (hasOptions || isMessage(sent) || isText(sent))) return JSON.stringify(input);
   if (hasOptions && typeof input !== "string" && !isText(sent)) {
     const message =
-      "to use `options` in this schedule, pass a string or a typed object as the input, or set conversation: null";
+      "this schedule sends its input to a conversation, where `options` can only accompany text. Pass a string as " +
+      "the input, use a TaskType as the target, or set conversation: null";
     throw new InvalidRequest(message, "invalid_payload");
   }
   return input;

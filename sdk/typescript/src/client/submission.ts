@@ -58,7 +58,10 @@ export function taskRequest(
   if (!isTyped && files?.length) input = inputWith(input, files);
   if (options !== undefined) {
     input ??= {};
-    if (!isFields(input)) throw new TypeError("to use `options`, pass a string or an object as the input");
+    if (!isFields(input))
+      throw new TypeError(
+        "`options` cannot be added to an input of this type: pass a string or an object as the input",
+      );
     input = { ...input, options };
   }
   return submission(target, { ...fields, input });

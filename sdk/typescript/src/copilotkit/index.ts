@@ -97,7 +97,11 @@ class MusterRunner {
 
   #target(agentId = "default"): string {
     const target = this.#targets.get(agentId);
-    if (target === undefined) throw new InvalidRequest(`Add the agent "${agentId}" to \`targets\`.`, "unknown_agent");
+    if (target === undefined)
+      throw new InvalidRequest(
+        `CopilotKit requested an unknown agent. Add the agent "${agentId}" to \`targets\`.`,
+        "unknown_agent",
+      );
     return target;
   }
 

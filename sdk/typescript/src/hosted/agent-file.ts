@@ -47,7 +47,7 @@ function classesOf(exported: Exports, aliases: string[]): Record<string, AgentCl
 export function hostFile(exported: Exports, aliases: string[], slots: number | undefined): Host {
   if (exported.default?.fetch) {
     const advice =
-      'If that function checks who may connect, move the check to the export "hostOptions", or run the project ' +
+      'If your fetch() checks who may connect, move the check to the export "hostOptions", or run the project ' +
       "without a file argument.";
     console.error(`muster-agents: the default export's fetch() is not run for requests to agents. ${advice}`);
   }

@@ -16,7 +16,8 @@ const marked = new WeakMap<object, CallableOptions>();
  * `callable()(Counter.prototype.add)`.
  */
 export function callable(options: CallableOptions = {}) {
-  if (arguments.length > 1) throw new TypeError("Write @callable(), with parentheses");
+  if (arguments.length > 1)
+    throw new TypeError("The decorator was used without being called. Write @callable(), with parentheses");
   // With `experimentalDecorators` the method comes in a descriptor.
   return (target: object, _context?: unknown, descriptor?: PropertyDescriptor): void => {
     const method: unknown = descriptor ? descriptor.value : target;

@@ -113,7 +113,10 @@ async function call(method: string, args: unknown[], ask: (question: Question) =
 
 async function forward(request: Request, ask: (question: Question) => Promise<unknown>): Promise<Response> {
   if (request.headers.has("upgrade"))
-    throw new TypeError("A stub cannot forward a WebSocket: connect the client directly to Muster instead");
+    throw new TypeError(
+      "A stub cannot forward a WebSocket to the agent that the stub represents: connect the client directly to " +
+        "Muster instead",
+    );
   const b64 = Buffer.from(await request.arrayBuffer()).toString("base64");
   const question = { what: "request", method: request.method, url: request.url, headers: [...request.headers], b64 };
   const answer = (await ask(question)) as { status: number; headers: HeaderList } & Content;
@@ -134,8 +137,8 @@ function namespaceOf<T>(given: Namespace<T> | string): Namespace<T> {
   if (given instanceof Namespace) return given;
   if (typeof given !== "string")
     throw new TypeError(
-      "The class is not in env, which contains only the classes of this host. For a class on another host, pass " +
-        "its name as a string",
+      "The requested agent class is not in env. The `env` object contains only the classes that this host process " +
+        "runs. For a class on another host, pass its name as a string",
     );
   const questions = scopes.getStore()?.instance.services.questions ?? defaultQuestions;
   if (!questions) throw new Error("This process is not connected to Muster. Call host() first");

@@ -129,7 +129,7 @@ export abstract class Run {
     } catch (error) {
       this.send("done", { n: 0, error: errorText(error) });
       this.#flush();
-      this.end("it failed to start");
+      this.end("the instance failed to start");
     }
   }
 
@@ -272,7 +272,7 @@ export abstract class Run {
     this.beforeStopped(isCutShort);
     this.send("stopped", {});
     this.#flush();
-    this.end("Muster stopped it");
+    this.end("Muster stopped the instance");
   }
 
   /** Output may depend on them, so if there is any, the run fails. The database must be closed. */

@@ -86,7 +86,11 @@ function bodiesOf(name: string, bodies: unknown[]): unknown[] {
 function inOrder(answers: unknown[]): (question: Question) => unknown {
   const left = [...answers];
   return ({ prompt }) => {
-    if (left.length === 0) throw new Error(`no answer is left for the question '${prompt}': add one to \`answers\``);
+    if (left.length === 0)
+      throw new Error(
+        `the test has used all of its answers, so no answer is left for the question '${prompt}': add one to ` +
+          "`answers`",
+      );
     return left.shift();
   };
 }
@@ -323,7 +327,10 @@ export class TestServer {
       const changes = await this.#ledger.changesSince(before);
       if (!isDeepStrictEqual(changes, expectedChanges)) {
         const change = [expectedChanges, changes].map(describeChanges).join(" became ");
-        throw new Error(`${controls.describeRun()}, the balance changes ${change}`);
+        throw new Error(
+          `${controls.describeRun()}, money moved differently than in the run without a crash: the balance ` +
+            `changes ${change}`,
+        );
       }
       if (!controls.crashedAt) return expected;
     }
@@ -364,8 +371,13 @@ export class TestServer {
     await this.#skipUntil(Date.parse(dueAt), firstWakeMs);
     // Not the newest run, since a short interval may have come again.
     const run = (await this.client.getSchedule(name, { user })).runs.find(({ due_at }) => due_at === dueAt);
-    if (!run) throw new Error(`the schedule '${name}' was changed before ${dueAt}`);
-    if (!run.task_id) throw new Error(`the run of '${name}' was ${run.outcome}: ${run.reason}`);
+    if (!run)
+      throw new Error(
+        `the test expected the schedule '${name}' to run at ${dueAt}, but found no such run. The schedule was ` +
+          "probably changed before that time",
+      );
+    if (!run.task_id)
+      throw new Error(`the schedule created no task, because the run of '${name}' was ${run.outcome}: ${run.reason}`);
     return this.#finish(this.client.task(run.task_id), answers, unsent);
   }
 

@@ -335,8 +335,8 @@ export class Attempt {
   async replayOutput(scope: Scope, record: StepRecord): Promise<void> {
     if (record.state?.output_omitted && record.attempt === 0)
       warn(
-        `task ${this.task.id}: step '${record.name}' wrote too much output to store, so that output is missing ` +
-          "from this retry",
+        `task ${this.task.id}: step '${record.name}' wrote too much output to store. This retry reuses the step's ` +
+          "result, but cannot stream the step's output again",
       );
     if (this.replay.restoreOutput(scope, record)) await this.commit(scope, () => [scope.key]);
     else this.sendOutbox();

@@ -63,7 +63,8 @@ function warnIfWithdrawn(attempt: Attempt, capability: string, id: string): void
   if (parent && attempt.replay.records.get(`${key}/step:withdraw ${capability}@${id}#1`))
     warn(
       `task ${attempt.task.id}: the cleanup '${capability}' will not run, because an earlier run of this step ` +
-        "withdrew it. Call defer() and withdraw() outside the step, so that the cleanup applies to every try.",
+        "withdrew it with withdraw(). Call defer() and withdraw() outside the step, so that the cleanup stays " +
+        "registered when the step is retried.",
     );
 }
 

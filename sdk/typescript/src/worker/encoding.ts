@@ -27,7 +27,7 @@ function wouldBeEmptied(item: object): boolean {
 
 function refuseLosses(_: string, item: unknown): unknown {
   if (typeof item === "object" && item !== null && wouldBeEmptied(item))
-    throw new TypeError(`a ${item.constructor.name} would become {}`);
+    throw new TypeError(`a ${item.constructor.name} would become {} in JSON and lose its contents`);
   return item;
 }
 

@@ -30,7 +30,11 @@ export async function publish(attempt: Attempt, channel: string, given: unknown)
       await attempt.api.request("POST", path, { data, idempotencyKey: await idempotencyKey(attempt) });
     } catch (error) {
       if (error instanceof Unauthorized && error.code === "unauthorized")
-        throw new Unauthorized("To publish, bind this agent to an app with `muster app bind APP AGENT`.", error.code);
+        throw new Unauthorized(
+          "Only an agent that is bound to an app can publish to channels. Bind this agent to an app with `muster " +
+            "app bind APP AGENT`.",
+          error.code,
+        );
       // Only a channel with history takes a key.
       if (!(error instanceof MusterError && error.code === "not_enabled")) throw error;
       await attempt.api.request("POST", path, { data });

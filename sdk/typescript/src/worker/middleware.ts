@@ -30,7 +30,10 @@ async function runChain(
   let inner: Promise<unknown> | undefined;
   const result = await first(call, () => {
     // A second run would write its output again, and take other step records than a replay does.
-    if (inner) throw new Fatal("a middleware may call next() only once; to repeat a step, give it `retries`");
+    if (inner)
+      throw new Fatal(
+        "a middleware may call next() only once. To repeat a failed step, set the step's `retries` option",
+      );
     return (inner = awaitedLater(runChain(rest, call, work)));
   });
   if (result !== undefined) return result;

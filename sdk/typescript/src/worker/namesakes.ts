@@ -195,6 +195,7 @@ function diverged(name: string, what: string): ReplayDiverged {
 function repeated(name: string, what: string): ReplayDiverged {
   return new ReplayDiverged(
     `'${name}' ${what} an operation of an earlier attempt, because the arguments or the order of operations ` +
-      "changed. Compute amounts and payloads in a step, and wrap each parallel branch in a step that has an id",
+      "changed. To keep the arguments the same, compute them in a step. To keep the order the same, wrap each " +
+      "parallel branch in a step that has an id",
   );
 }

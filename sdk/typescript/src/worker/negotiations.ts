@@ -75,7 +75,10 @@ async function answer(attempt: Attempt, id: string, limit: bigint): Promise<Prog
 export async function negotiate(attempt: Attempt, agent: AgentTarget, options: NegotiateOptions): Promise<Deal> {
   const offer = checkedAmount("`offer`", options?.offer);
   const limit = checkedAmount("`limit`", options.limit ?? options.offer);
-  if (offer > limit) throw new Fatal("`offer` must not be above `limit`");
+  if (offer > limit)
+    throw new Fatal(
+      "`offer` must not be above `limit`: `offer` is your opening price, and `limit` is the most that you will pay",
+    );
   const seller = agentName(agent);
   const capability = options.capability ?? (isFields(agent) ? agent.capability : undefined);
   const terms = capability ? { capability } : {};

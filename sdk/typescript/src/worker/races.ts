@@ -18,8 +18,8 @@ function firstOf(attempt: Attempt, race: Scope, branches: Branches): Promise<[st
   const { status, result } = replay.records.get(race.key) ?? {};
   if (status === "completed" && recorded.length === 0)
     throw new ReplayDiverged(
-      `the race '${race.label}' no longer has the branch '${asText(result)}', which won in an earlier attempt: ` +
-        "restore that branch",
+      `the race '${race.label}' no longer has the branch '${asText(result)}', which finished first in an earlier ` +
+        "attempt. The replay needs that branch, so add it back to task.race()",
     );
   const onSettled = (winner: Scope): void =>
     attempt.aborted([...race.open].filter((branch) => branch !== winner).flatMap((loser) => replay.abort(loser)));

@@ -121,9 +121,9 @@ export class ChildStream {
 
   #incomplete(why: string): Fatal {
     return new Fatal(
-      `the output of the child task ${this.#child} cannot be relayed, because its stream ${why}. To use the ` +
-        "child's result, retry this task without `stream`. To run and pay for a new child, retry with `from` set to " +
-        "this call",
+      `the output of the child task ${this.#child} cannot be relayed, because its stream ${why}. To reuse the ` +
+        "child's result, remove `stream` from the call and retry this task. To run and pay for a new child task " +
+        "instead, set the retry's `from` option to the step number of the call",
     );
   }
 }

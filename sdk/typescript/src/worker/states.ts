@@ -17,7 +17,10 @@ export async function readState<State>(attempt: Attempt, name: string): Promise<
 
 export function keepState(attempt: Attempt, state: unknown, name: string): void {
   if (attempt.scope() !== attempt.replay.root)
-    throw new Fatal("call keep() outside steps and races, because a replay does not run the code inside them");
+    throw new Fatal(
+      "keep() was called inside task.step() or task.race(), where a replay could skip it: call keep() outside " +
+        "steps and races",
+    );
   attempt.states.set(
     checkedName(checkedString("a state's name", name ?? "")),
     checkedDepth("a state", checkedJson("a state", state)),

@@ -49,7 +49,9 @@ export function bargain(attempt: Attempt, capability: string, price: bigint, flo
   if (is_for_capability && Object.keys(terms).every((name) => name === "capability"))
     return respond(attempt, (standing) => sellerMove(standing, price, floor));
   const example = JSON.stringify({ capability });
-  const reason = `this agent negotiates only for a new task, on terms that name just a capability: ${example}`;
+  const reason =
+    "this agent negotiates only the price of a new task. The offer's `terms` must contain the capability and " +
+    `nothing else: ${example}`;
   return respond(attempt, () => ({ kind: "reject", reason }));
 }
 

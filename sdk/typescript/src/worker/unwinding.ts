@@ -35,8 +35,8 @@ export class Unwinding {
     while (attempt.isRunningCode && (await attempt.changed.wait(Math.max(0, end - performance.now()))));
     if (attempt.isRunningCode)
       warn(
-        `task ${attempt.task.id}: the handler is still running ${UNWIND_MS} ms after it was stopped. ` +
-          "Pass task.signal to the work that it awaits.",
+        `task ${attempt.task.id}: the handler is still running ${UNWIND_MS} ms after it was stopped. Pass ` +
+          "task.signal to slow calls such as fetch(), so that they stop with the handler.",
       );
     this.#attempts.delete(attempt);
     this.changed.notify();

@@ -355,7 +355,8 @@ class Attempt:
         """For an operation that an earlier attempt or task has finished: writes its output if this stream lacks it."""
         if state_of(record).get("output_omitted") and not record["attempt"]:
             message = (
-                "task %s: step %r wrote too much output to store, so that output is missing from this retry"
+                "task %s: step %r wrote too much output to store. This retry reuses the step's result, "
+                "but cannot stream the step's output again"
             )
             log.warning(message, self.task["id"], record["name"])
         if self.replay.restore_output(scope, record):

@@ -13,7 +13,7 @@ from .attempt import CheckAttempt, has_function
 Verdict = Literal["ok", "diverges", "unchecked", "unserved", "resumed"]
 
 _NEW_VERSION = "Undo the change, or declare a new version and keep old workers until these tasks have ended."
-_BY_HAND = "Compare the old and the new code manually from that point on."
+_BY_HAND = "Manually compare the old and the new code for the part of the handler that was not checked."
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,13 @@ class Finding:
 
 
 OK = Finding("ok")
-RESUMED = Finding("resumed", "resumed", None, "The task resumed during the check.", "Run the check again.")
+RESUMED = Finding(
+    "resumed",
+    "resumed",
+    None,
+    "The task resumed during the check, so it could not be checked.",
+    "Run the check again.",
+)
 
 
 def unserved(capability: str, version: int | None, has_capability: bool) -> Finding:
@@ -73,8 +79,8 @@ def judge(attempt: CheckAttempt, streamed: list[Part]) -> Finding:
     if hiding:
         outer = hiding[0].path[1].operation
         problem = (
-            f"Not checked past the {_named(outer.kind, outer.label)}, because the check would have to run "
-            "its code."
+            f"Not checked past the {_named(outer.kind, outer.label)}. That operation would have to run "
+            "again, and the check only replays recorded results."
         )
         return Finding("unchecked", "unfinished_step", outer.label, problem, _BY_HAND)
     return OK

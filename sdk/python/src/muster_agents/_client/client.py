@@ -581,8 +581,8 @@ class AsyncClient(MarketplaceClient):
             if error.code == "unauthenticated":
                 raise
             advice = (
-                "Only an app's agent for end users can create end-user tokens. Use the key of that agent, "
-                "which `muster init` creates."
+                "This key is not allowed to create end-user tokens. Use the key that `muster init` "
+                "creates, or the key of the agent that your app has authorised to act for its end users."
             )
             raise Unauthorized(f"{advice} The server responded: {error}", error.code) from error
 

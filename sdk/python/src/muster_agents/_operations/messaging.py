@@ -60,7 +60,9 @@ async def publish(attempt: Attempt, channel: str, given: Any) -> None:
             if error.code == "unauthorized":
                 advice = f"run `muster app bind APP {attempt.task['provider_agent_id']}`"
                 raise Unauthorized(
-                    f"an agent must be bound to an app to publish: {advice}", error.code
+                    "this agent cannot publish to a channel, because the agent is not bound to an app: "
+                    f"{advice}",
+                    error.code,
                 ) from error
             if error.code != "not_enabled":
                 raise

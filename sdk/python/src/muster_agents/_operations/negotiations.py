@@ -58,7 +58,10 @@ async def negotiate(
     seller, bid = agent_name(agent), micros_of(offer, "`offer`")
     most = bid if limit is None else micros_of(limit, "`limit`")
     if bid > most:
-        raise Fatal("`offer` must not be above `limit`")
+        raise Fatal(
+            "`offer` must not be above `limit`: `offer` is your opening price, and `limit` is the most "
+            "that you will pay"
+        )
     if (
         capability is None
         and isinstance(agent, Mapping)

@@ -28,7 +28,10 @@ async def read_state(attempt: Attempt, name: str) -> Any:
 
 def keep_state(attempt: Attempt, state: Any, name: str) -> None:
     if attempt.scope() is not attempt.replay.root:
-        raise Fatal("call keep() outside steps and races, because a replay does not run the code inside them")
+        raise Fatal(
+            "keep() was called inside task.step() or task.race(), where a replay could skip it: call "
+            "keep() outside steps and races"
+        )
     if name is not None:
         checked_name(checked_str("a state's name", name))
     attempt.states[name] = checked_depth("a state", checked_json("a state", state))

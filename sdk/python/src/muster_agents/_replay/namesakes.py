@@ -186,6 +186,6 @@ def _diverged(name: str, what: str) -> ReplayDiverged:
 def _repeated(name: str, what: str) -> ReplayDiverged:
     return ReplayDiverged(
         f"{name!r} {what} an operation of an earlier attempt, because the arguments or the order of "
-        "operations changed. Compute amounts and payloads in a step, and wrap each parallel branch in a "
-        "step that has an id"
+        "operations changed. To keep the arguments the same, compute them in a step. To keep the order "
+        "the same, wrap each parallel branch in a step that has an id"
     )

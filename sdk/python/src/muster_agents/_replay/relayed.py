@@ -140,7 +140,8 @@ class ChildStream:
     def _error(self, what: str, code: str) -> MusterError:
         return MusterError(
             f"the output of the child task {self._child} cannot be relayed, because its stream {what}. "
-            "To use the child's result, retry this task without `stream`. To run and pay for a new child, "
-            "retry with `from` set to this call",
+            "To reuse the child's result, remove `stream` from the call and retry this task. To run and "
+            "pay for a new child task instead, set the retry's `from` option to the step number of the "
+            "call",
             code,
         )

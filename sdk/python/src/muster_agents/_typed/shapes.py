@@ -282,7 +282,7 @@ class _Builder:
         fields, required = {}, []
         for field in declared:
             if type(field.default).__module__.startswith("pydantic"):
-                raise TypeError(f"{cls.__name__}.{field.name} needs pydantic")
+                raise TypeError(f"the field {cls.__name__}.{field.name} needs pydantic for validation")
             schema, read = self.shape(hints[field.name])
             if field.default is not dataclasses.MISSING:
                 with suppress(TypeError, ValueError):

@@ -53,7 +53,10 @@ class SyncTask(TaskFields):
     def _loop(self) -> asyncio.AbstractEventLoop:
         if os.getpid() != self._pid:
             # Nothing runs the loop in a forked process, so the call would wait forever.
-            raise Fatal("a child process cannot use the task: send its results to the handler instead")
+            raise Fatal(
+                "a child process cannot use the task object: return the data to the handler's process, "
+                "and call the task's methods there"
+            )
         return self._attempt.loop
 
     def write(self, text: str) -> None:

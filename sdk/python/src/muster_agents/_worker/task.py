@@ -611,7 +611,10 @@ async def run_step(
 def _checked_part(given: object) -> WorkerPart:
     part = checked_json("a part", given)
     if not isinstance(part, dict) or not isinstance(part.get("type"), str) or part["type"] == "step":
-        raise Fatal("a part must be a dict with a `type`. The type 'step' is reserved for task.step()")
+        raise Fatal(
+            "a part must be a dict with a `type` key whose value is not 'step', which is reserved for "
+            "task.step()"
+        )
     if part["type"] in ("text", "reasoning"):
         part["text"] = checked_str("a text", part.get("text") or "")
     if part.get("arguments") is not None:

@@ -103,6 +103,9 @@ class TaskFields:
     def wait_for_stop(self, timeout: Duration | None = None) -> StopReason | None:
         """Blocks the current thread until the handler is stopped or `timeout` expires. Returns `stop_reason`."""
         if asyncio._get_running_loop() is self._attempt.loop:
-            raise Fatal("wait_for_stop() would block the event loop: call it in a plain `def`")
+            raise Fatal(
+                "wait_for_stop() would block the event loop: call it in a plain `def` function, not in an "
+                "`async def` function"
+            )
         self._attempt.stop.ended.wait(None if timeout is None else milliseconds(timeout) / 1000)
         return self.stop_reason

@@ -19,7 +19,10 @@ def checked_prices(price: Amount | None, floor: Amount | None) -> tuple[int, int
     asked = 0 if price is None else micros_of(price, "price", ValueError)
     least = None if floor is None else micros_of(floor, "floor", ValueError)
     if least is not None and (not asked or least > asked):
-        raise ValueError("`floor` requires a positive `price`, and must not be higher than that price")
+        raise ValueError(
+            "`floor` requires a positive `price`, and must not be higher than that price (`floor` is the "
+            "lowest price that the worker accepts in a negotiation)"
+        )
     return asked, least
 
 

@@ -102,7 +102,8 @@ def bargaining_for(capability: str, price: int, floor: int) -> Handler:
         fits = task.input["is_for_capability"] and task.input["terms"].keys() <= {"capability"}
         terms = encode({"capability": capability}).decode()
         misfit = Reject(
-            f"this agent negotiates only for a new task, on terms that name just a capability: {terms}"
+            "this agent negotiates only the price of a new task. The offer's `terms` must contain the "
+            f"capability and nothing else: {terms}"
         )
         await _Offer(task._attempt).answer(
             lambda offers: seller_move(offers, price, floor) if fits else misfit

@@ -48,7 +48,8 @@ class Watchdog:
                 for consumer in self._consumers:
                     consumer.channel.cut()
                 log.warning(
-                    "The event loop is blocked, so this worker takes no tasks. Move blocking calls into a plain `def`."
+                    "The event loop is blocked, so this worker takes no tasks. Move blocking calls into a "
+                    "plain `def` function, and run that function as a step."
                 )
             self.is_hung = missed >= _TICKS_UNTIL_HUNG
             # In another thread, so that a slow server cannot delay the ticks.

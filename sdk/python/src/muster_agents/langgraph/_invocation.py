@@ -133,8 +133,8 @@ class Invocation:
     def _replay(self, record: StepResult) -> None:
         if "run" in record and record.get("after") != self._run.memory.upto:
             raise ReplayDiverged(
-                "an earlier attempt started the graph from a different state: restore the previous graph "
-                "name and `memory` option"
+                "an earlier attempt started the graph from a different state: if you changed the graph's "
+                "name or the `memory` option since that attempt, undo the change"
             )
         self._has_replayed = True
         self._run.saver.load(record)
@@ -178,7 +178,11 @@ class Invocation:
             result = self._result_of(recorded)
             if needs_correction:
                 state["corrected"] = json.dumps([recorded.output.parts, result])
-                raise RetryLater(0, "the graph has discarded a reply that was already shown")
+                raise RetryLater(
+                    0,
+                    "the graph has discarded a reply that was already shown to clients, so the task "
+                    "restarts its output without that reply",
+                )
         if started := [request for row in result.get("rows", ()) for request in row.pop("started", ())]:
             state["started"] = json.dumps(started)
         return result

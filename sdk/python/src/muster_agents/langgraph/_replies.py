@@ -26,7 +26,7 @@ _OUTPUT_ERRORS = (
 )
 # The error that ends a graph is among the latest ones.
 _MODEL_ERRORS_MAX = 64
-_CUT_CALL = "the model's response ended within the arguments of this call"
+_CUT_CALL = "the model's response was cut off before the arguments of this tool call were complete"
 # Older versions of LangChain lack this class.
 _IncompleteStream: type[Exception] = getattr(exceptions, "IncompleteStreamError", ConnectionError)
 

@@ -62,8 +62,9 @@ async def _call_hook(label: str, hook: Callable[..., Any], /, *args: Any, **kwar
     # Hooks that are a dataclass are reached through their agent, and may change their own fields.
     if any("hooks" not in path[:-1] for _, path, _ in before.changes()):
         raise Fatal(
-            f"the {label} changed its agent or items, and a replay would not repeat that change: use "
-            "is_enabled, dynamic instructions or call_model_input_filter"
+            f"the {label} changed its agent or items. A hook must not modify these arguments, because a "
+            "replay does not run the hook again. Use `is_enabled`, a function as `instructions`, or "
+            "`call_model_input_filter` instead"
         )
 
 

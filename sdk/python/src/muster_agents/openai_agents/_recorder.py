@@ -153,8 +153,9 @@ class Recorder:
         if self.original_of(item.agent) is item.agent:
             # Its run is one step, so a replay could not continue it.
             raise self.steps.fatal(
-                f"{item.name} needs approval, which is not supported when its agent is used as a tool "
-                "with any of these options: on_stream, " + ", ".join(STORE_OPTIONS)
+                f"the tool {item.name} needs approval, but belongs to an agent that runs through "
+                "as_tool(). Muster cannot wait for approval if as_tool() has any of these options: "
+                "on_stream, " + ", ".join(STORE_OPTIONS)
             )
         is_as_before = self.steps.began_in_checkpoint
         arguments = (item.arguments or "{}") if is_as_before else arguments_of(as_json(item.raw_item))
@@ -204,8 +205,8 @@ class Recorder:
         async def invoke_as_step(context: RunContextWrapper[Any], arguments: str) -> None:
             if await original.on_invoke_handoff(context, arguments) is not target:
                 raise Fatal(
-                    f"{original.tool_name} returned a different agent than the one passed to handoff(): "
-                    "define a separate handoff for each agent"
+                    f"{original.tool_name} returned a different agent than the one passed to handoff(), "
+                    "which Muster cannot replay. Call handoff() once for each possible target agent"
                 )
 
         async def invoke(context: RunContextWrapper[Any], arguments: str) -> Agent[Any]:

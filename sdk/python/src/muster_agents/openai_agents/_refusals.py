@@ -34,8 +34,8 @@ def reachable(first: Agent[Any], *, through_tools: bool = False) -> list[Agent[A
 def refuse_options(options: Object, config: RunConfig, has_input: bool) -> None:
     if options.get("session") is not None:
         raise Fatal(
-            "session is not supported, because a replay would add the same items twice. Remove the "
-            "option: Muster stores the conversation for you"
+            "the option session is not supported, because a replay would add the same messages to the "
+            "session twice. Remove the option: Muster stores the conversation for you"
         )
     for name in STORE_OPTIONS:
         if options.get(name) is not None and not has_input:

@@ -134,11 +134,15 @@ def _refusals(
         yield reason
     if isinstance(capability, HandleDeferredToolCalls) and capability._takes_token(capability.handler):
         yield (
-            "a replay would lose an answer that was sent through a token. Remove the handler's token "
-            "parameter, and use `task.approve` or `task.ask`"
+            "its handler takes a token for resolving deferred tool calls later, but Muster cannot replay "
+            "results that are delivered with that token. Remove the handler's token parameter, and use "
+            "`task.approve` or `task.ask`"
         )
     if operations and not capability.id:
         yield "it needs an `id`, which Muster uses to name the steps of its durable operations"
     for name, operation in operations.items():
         if operation.model_request_hook:
-            yield f"its durable operation {name!r} takes a `ModelRequestContext`: pass it only the data that it needs"
+            yield (
+                f"its durable operation {name!r} takes a `ModelRequestContext`: Muster cannot record such "
+                "an operation, so change the operation to take plain data"
+            )

@@ -306,7 +306,10 @@ class TestServer:
             if (
                 changes := self._changes_since(ledger, run := self._controls.describe_run())
             ) != expected_changes:
-                raise AssertionError(f"{run}, the balance changes {expected_changes} became {changes}")
+                raise AssertionError(
+                    f"{run}, money moved differently than in the run without a crash: the balance changes "
+                    f"{expected_changes} became {changes}"
+                )
             if not self._controls.crashed_at:
                 break
         return expected
@@ -314,7 +317,9 @@ class TestServer:
     def _changes_since(self, before: Ledger, run: str) -> Ledger:
         changes = self._market.ledger().since(before)
         if changes.escrow > 0:
-            raise AssertionError(f"{run}, {format_amount(changes.escrow)} stayed in escrow")
+            raise AssertionError(
+                f"{run}, {format_amount(changes.escrow)} stayed in escrow instead of being paid or refunded"
+            )
         return changes
 
     def check(
@@ -363,9 +368,15 @@ class TestServer:
         # Not the newest run, since a short interval may have come again.
         runs = [run for run in self.client.get_schedule(name, user=user)["runs"] if run["due_at"] == due_at]
         if not runs:
-            raise AssertionError(f"the schedule {name!r} was changed before {due_at}")
+            raise AssertionError(
+                f"the test expected the schedule {name!r} to run at {due_at}, but found no such run. The "
+                "schedule was probably changed before that time"
+            )
         if not runs[0]["task_id"]:
-            raise AssertionError(f"the run of {name!r} was {runs[0]['outcome']}: {runs[0]['reason']}")
+            raise AssertionError(
+                f"the schedule created no task, because the run of {name!r} was {runs[0]['outcome']}: "
+                f"{runs[0]['reason']}"
+            )
         return self._finish(self.client.task(runs[0]["task_id"]), answers, unsent)
 
     def close(self) -> None:
@@ -513,7 +524,8 @@ def _in_order(answers: Iterable[Any]) -> Callable[[Object], Any]:
     def answer_to(question: Object) -> Any:
         if not left:
             raise AssertionError(
-                f"no answer is left for the question {question.get('prompt')!r}: add one to `answers`"
+                "the test has used all of its answers, so no answer is left for the question "
+                f"{question.get('prompt')!r}: add one to `answers`"
             )
         return left.pop(0)
 

@@ -173,7 +173,7 @@ export class Database {
     try {
       const result = work();
       if (result instanceof Promise && this.#dialect === "agent")
-        throw new TypeError("The function of transactionSync must be synchronous");
+        throw new TypeError("The callback passed to transactionSync must be synchronous");
       this.commit();
       return result;
     } catch (error) {
