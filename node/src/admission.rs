@@ -183,7 +183,7 @@ impl Admission {
         let late = || {
             Refusal::saying(
                 ErrorCode::Overloaded,
-                "too many requests from this owner are still running. Retry later",
+                "too many requests from your account and its agents are still running. Retry later",
             )
         };
         let permit = permits.take_unless_stuck(tenant, weight, WAIT).await.ok_or_else(late)?;

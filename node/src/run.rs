@@ -213,9 +213,9 @@ fn check_plaintext(config: &Config, has_tls: bool) -> Result<(), RunError> {
 fn check_cluster(config: &Config) -> Result<(), RunError> {
     if config.cluster.is_clustered() && config.store.is_embedded() {
         return Err(
-            "cluster.listen or cluster.transport = \"redis\" is set, but the nodes of a cluster cannot \
-            share the embedded store (store.data_dir). Set store.url or MUSTER_STORE_URL to a PostgreSQL \
-            database"
+            "this node is configured for a cluster (by cluster.listen or cluster.transport), but the \
+             nodes of a cluster cannot share the embedded store (store.data_dir). Set store.url or \
+             MUSTER_STORE_URL to a PostgreSQL database"
                 .into(),
         );
     }
@@ -252,9 +252,9 @@ async fn operator(
         let is_guessable = secret.is_guessable();
         if is_guessable {
             tracing::warn!(
-                "the operator token has fewer than 20 characters and could be guessed. It will be \
-                 temporarily rejected from any address that sends many wrong credentials. Choose a \
-                 longer token"
+                "the operator token has fewer than 20 characters and could be guessed. Choose a longer \
+                 token. Until you do, an IP address that sends many wrong credentials is temporarily \
+                 blocked from using the operator token"
             );
         }
         return Ok((OperatorToken { hash: secret.hash(), is_guessable }, None));
@@ -341,14 +341,14 @@ impl Node {
         if tokio::time::timeout(STREAMS_MOVE_WITHIN, moved).await.is_err() {
             tracing::warn!(
                 streams = app.core.streams.held(),
-                "some streams have not yet been taken over by another node"
+                "this node is shutting down, but some streams have not yet been taken over by another node"
             );
         }
         if tokio::time::timeout(LAST_SEEN_TIMEOUT, jobs::record_offline_agents(&app.core, 0)).await.is_err() {
             tracing::warn!("could not store the last-seen time of every agent");
         }
         if let Err(error) = app.core.news.flush().await {
-            tracing::warn!(%error, "cannot store delivery progress: some events will be repeated");
+            tracing::warn!(%error, "cannot store which events have been delivered, so some events will be delivered again");
         }
         if let Err(error) = app.core.analytics.flush().await {
             tracing::warn!(%error, "cannot store the latest analytics counters");

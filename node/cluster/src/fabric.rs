@@ -162,7 +162,7 @@ impl Connections {
                 self.watcher.opened(&connection);
             }
             _ => {
-                tracing::warn!(peer = %connection.peer, claimed, "a peer's identity does not match its handshake");
+                tracing::warn!(peer = %connection.peer, claimed, "another node identified itself differently than it did in the connection's handshake");
                 connection.cut.cancel();
             }
         }

@@ -73,7 +73,7 @@ fn refused(message: &str) -> Refusal {
 }
 
 fn invalid() -> Refusal {
-    refused("the token is invalid or revoked, or its app does not allow end users")
+    refused("the token is invalid or revoked, or the app that the token belongs to does not allow end users")
 }
 
 fn expired() -> Refusal {
@@ -115,9 +115,12 @@ impl EndUserAuthenticator {
         let checked = claims.check(self.core.environment.now());
         let (sub, expires_s) =
             checked.map_err(|denied| if denied == Denied::Expired { expired() } else { invalid() })?;
-        let targets = claims
-            .targets
-            .ok_or_else(|| refused("the token must have a `targets` claim to be used outside /v1"))?;
+        let targets = claims.targets.ok_or_else(|| {
+            refused(
+                "the token has no `targets` claim, so it works only with the realtime API at /v1. Create a \
+                token whose `targets` lists the capabilities or agents that the end user may call",
+            )
+        })?;
         let mut caller = self
             .caller(
                 Identity { app, sub, issuer, expires_at: Timestamp::from_unix_ms(expires_s * 1_000) },

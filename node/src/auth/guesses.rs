@@ -92,7 +92,8 @@ impl Lockout {
 }
 
 fn no_permit() -> Refusal {
-    let message = "too many credentials from this address are waiting to be checked. Try again";
+    let message =
+        "too many requests from this IP address are waiting for their credentials to be checked. Try again";
     Refusal { message: Some(message.into()), ..Refusal::rate_limited(PERMIT_RETRY_MS) }
 }
 

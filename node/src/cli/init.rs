@@ -93,7 +93,8 @@ pub(super) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, Ru
     // Only `task.publish` needs this, so a token that cannot change the app does not stop a project from starting.
     if let Err(error) = bind_to_app(client, &workers).await {
         output::note(&format!(
-            "The workers cannot publish, because their agent was not bound to the app {NAME}: {error}"
+            "The workers cannot publish to realtime channels, because their agent could not be added to \
+             the app {NAME}: {error}"
         ));
     }
     file = EnvFile::read()?;

@@ -19,8 +19,8 @@ pub fn hand_over(token: &Secret, folder: &Path) -> String {
     match keep(token, folder) {
         Ok(()) => format!("operator token: in {}, which only this user may read", path.display()),
         Err(error) => format!(
-            "operator token: it could not be saved in {} ({error}), and is lost. Restart the node with a \
-             new token in MUSTER_ADMIN_TOKEN.",
+            "operator token: the new token could not be saved in {} ({error}), and is lost. Choose \
+             another token, set MUSTER_ADMIN_TOKEN to it, and restart the node.",
             path.display()
         ),
     }

@@ -85,7 +85,7 @@ impl Sources {
             }
             if entries > ENTRIES_MAX {
                 return Err(format!(
-                    "there are more than {ENTRIES_MAX} files to check. Use --path or --ignore."
+                    "there are more than {ENTRIES_MAX} files to check for changes. Use --path or --ignore to watch fewer files."
                 )
                 .into());
             }

@@ -219,7 +219,9 @@ async fn set(declared: Declaration) -> Result<Value, RunError> {
 fn report(run: &Value) -> Result<(), RunError> {
     let [outcome, task, reason] = ["outcome", "task_id", "reason"].map(|field| output::text(&run[field]));
     if outcome != "started" {
-        return Err(format!("the run was {outcome}: {reason}").into());
+        return Err(
+            format!("the schedule did not start a task, because the run was {outcome}: {reason}").into()
+        );
     }
     print(&task);
     Ok(())

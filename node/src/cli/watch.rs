@@ -96,14 +96,19 @@ async fn follow(
                         *position = "0".to_owned();
                         // The output of an earlier command cannot be taken back.
                         if is_resumed {
-                            return Err("the store was restored; discard the earlier output, and watch again with --after 0".into());
+                            return Err(
+                                "the store was restored from a backup, so the task's output may have \
+                                changed; discard the earlier output, and watch again with --after 0"
+                                    .into(),
+                            );
                         }
                     }
                     if event.name == STREAM_RESTART && !printer.start_over() {
                         // A pipe would get both attempts, with nothing to tell them apart.
                         return Err(format!(
-                            "a new attempt started over. Discard this output, and get the new output with \
-                             --after {position}"
+                            "a new attempt of the task started over, so the text printed so far is out \
+                             of date. Discard this output, and get the new output with --after \
+                             {position}"
                         )
                         .into());
                     }

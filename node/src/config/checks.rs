@@ -90,8 +90,8 @@ impl Config {
             if rate.tokens == 0 || rate.period_ms == 0 || rate.burst == 0 {
                 return Err(named(
                     name,
-                    "tokens, period_ms and burst must each be at least 1, because a rate of zero rejects \
-                     everything"
+                    "the fields `tokens`, `period_ms` and `burst` must each be at least 1, because a \
+                     rate limit of zero would reject every request"
                         .into(),
                 ));
             }

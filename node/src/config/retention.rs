@@ -49,7 +49,7 @@ pub(super) const PERIODS: [Period; 7] = [
     },
     Period {
         setting: "webhooks.keep_trying_ms",
-        consequence: "failing deliveries are dropped",
+        consequence: "failing webhook deliveries are dropped",
         ms: |config| Some(u64::try_from(config.webhooks.keep_trying_ms).unwrap_or(0)),
     },
     Period {

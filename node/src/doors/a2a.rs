@@ -164,7 +164,10 @@ async fn send_to_task(client: &Client, id: &str, call: &SendCall) -> Result<(Sta
     if let Some(context) = &call.context
         && *context != context_of(client, &task).await?
     {
-        return Err(INVALID_PARAMS.saying("contextId does not match the task's context"));
+        return Err(INVALID_PARAMS.saying(
+            "contextId does not match the task's context. Send the `contextId` that was returned with the \
+            task, or omit the field",
+        ));
     }
     let mut start = client.start(&task).await?;
     match call.answers(&start.output.questions(), client.respondent())? {

@@ -164,7 +164,9 @@ impl<E: Encoder + Send + 'static> Following<E> {
                 }
                 StreamEvent::Interrupted(refusal) => return Err(interrupted(refusal.sentence())),
                 StreamEvent::Joined { truncated: true, .. } => {
-                    return Err(interrupted("the task's chunks have expired"));
+                    return Err(interrupted(
+                        "the task's chunks have expired, so its output can no longer be streamed. Read the task's result instead",
+                    ));
                 }
                 StreamEvent::Joined { .. } | StreamEvent::Restart(_) | StreamEvent::Stall { .. } => {}
             }

@@ -132,8 +132,8 @@ async fn answer(client: &Client, request: &Request, id: TaskId) -> Result<(Start
     if request.departs_from(&client.app.core.tasks.queries.get(id).await?, start.output.parts(), is_trusted) {
         // A new task would lack the results, since an end user's context keeps only text.
         if !is_trusted {
-            let message = "must repeat the earlier messages unchanged when an end user sends tool results. The model \
-                must also stay the same";
+            let message = "must repeat the earlier messages unchanged, and `model` must be the same as in the \
+                previous request. Both rules apply when you send tool results with an end user's token";
             return Err(Refusal::invalid(message).named("messages"));
         }
         if !task.status.is_final() {

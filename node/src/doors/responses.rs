@@ -90,7 +90,8 @@ pub async fn retrieve(
     }
     // The turn's folded parts would give other events, under the numbers that the client has.
     if client.has_expired_chunks(&task) {
-        let message = "is no longer available, because the response's events have expired. Retrieve the response without streaming";
+        let message = "cannot be true for this response, because the response's stored events have expired. Retrieve \
+            the response without streaming";
         return Err(Refusal::invalid(message).named("stream").into());
     }
     let encoder = ResponseEncoder::new(head, starting_after, client.takes_text_back(true));
@@ -313,7 +314,9 @@ async fn name_of(client: &Client, task: &Task) -> Result<Option<String>, Refusal
     let name = client.app.core.conversations.get(id).await?.name;
     // A backend may read its users' tasks, but the name alone would mean a conversation of its own.
     if client.owner.conversation(&name)? != id {
-        let message = "must refer to a response created by the same agent, with the same external_client";
+        let message = "this id refers to a response that was created by another agent or for another end user. Use \
+            the same agent and the same `external_client` value as in the request that created the \
+            response";
         return Err(Refusal::invalid(message).named("previous_response_id"));
     }
     Ok(Some(name))
@@ -329,7 +332,7 @@ async fn ended_turn(client: &Client, mut task: Task) -> Result<Turn, Refusal> {
         return Err(Refusal::field(
             ErrorCode::ConversationBusy,
             "previous_response_id",
-            "is still in progress",
+            "this id refers to a response that is still in progress. Wait for that response to finish, then retry",
         ));
     }
     let parts = client.start(&task).await?.output.parts().to_vec();

@@ -53,12 +53,12 @@ async fn identify(app: &App, headers: &HeaderMap, from: IpAddr) -> Result<Identi
     let agent = agent.ok_or_else(|| {
         Refusal::saying(
             ErrorCode::Forbidden,
-            "a host must connect with an agent key that has the scopes connect and write",
+            "a process that runs hosted agents must connect with an agent key that has the scopes `connect` and `write`",
         )
     })?;
     if agent.owner.is_none() && !is_local(from, headers) && app.config.agents.hosts != WhoHosts::Everybody {
-        let why = "an agent without an owner cannot be a host on this server. Register the agent with a user \
-            token, or set agents.hosts to everybody";
+        let why = "this key cannot be used to run hosted agents, because it belongs to an agent without an owner. \
+            Register the agent with a user token, or ask the operator to set agents.hosts to `everybody`";
         return Err(Refusal::saying(ErrorCode::Forbidden, why));
     }
     Ok(Identity { principal, agent: agent.id, user: agent.owner })

@@ -42,7 +42,7 @@ use crate::http::upgrade::{check_opening, open_for, text};
 
 const PREFIX: &str = "/agents/";
 const NEEDS_OWNER: &str =
-    "this agent accepts only credentials that belong to its owner or to the owner's agents";
+    "access denied. Use a user token of this agent's owner, or the key of any agent that has the same owner";
 
 pub fn routes(routes: Routes) -> Routes {
     routes
@@ -204,7 +204,7 @@ async fn connect(app: &Arc<App>, request: Request<Incoming>, peer: Peer, key: Ke
         Err(Denial::Refused(refusal)) => return refused(app, refusal),
         Err(Denial::UnknownClass) => Err((
             CloseCode::Overloaded,
-            "no host has registered this agent. Check the name, and start its host",
+            "no host has registered this agent. Check the name, and start the host (the process that runs the agent's code)",
         )),
         Err(Denial::NoCredential) => Err((CloseCode::NoCredential, NEEDS_CREDENTIAL)),
         Err(Denial::NotOwner) => Err((CloseCode::NoCredential, NEEDS_OWNER)),

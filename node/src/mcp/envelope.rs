@@ -211,7 +211,8 @@ fn classify(envelope: &Envelope<'_>, generation: McpGeneration) -> Result<Kind, 
         ("initialize", _) => Ok(Kind::Initialize),
         ("tools/call", _) if is_call(envelope.params) => Ok(Kind::Call),
         ("tools/call", _) => {
-            let message = "specify the tool's name, and pass its arguments as an object";
+            let message =
+                "the tool call is invalid: specify the tool's name, and pass its arguments as an object";
             refuse(StatusCode::BAD_REQUEST, envelope.id, INVALID_PARAMS, message)
         }
         _ => Ok(Kind::Other),

@@ -94,7 +94,7 @@ impl EventStore for Replay {
     async fn replay_events_after(&self, last_event_id: &str) -> Result<EventStream, EventStoreError> {
         let kept = self.kept.lock();
         let at = kept.events.iter().position(|event| event.id == last_event_id);
-        let at = at.ok_or("the event is unknown or has expired")?;
+        let at = at.ok_or("cannot resume the stream, because the event in the Last-Event-ID header is unknown or has expired")?;
         let stream = &kept.events[at].stream;
         let later: Vec<ServerSseMessage> = kept
             .events

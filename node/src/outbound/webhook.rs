@@ -171,7 +171,9 @@ impl WebhookClient {
         addresses.truncate(ADDRESSES_MAX);
         let stream = self.reach(&target, &addresses, self.timeout).await?;
         if !wanted.await {
-            return Err("the delivery is no longer needed".to_owned());
+            return Err(
+                "the webhook request was not sent, because the delivery is no longer needed".to_owned()
+            );
         }
         exchange(stream, request).await
     }

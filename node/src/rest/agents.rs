@@ -181,7 +181,11 @@ pub struct Claimed {
 pub async fn assign(app: State, caller: Caller, origin: Origin, Body(claims): Body<Claims>) -> Handled {
     let user = user_of(&caller)?;
     if claims.agents.len() > app.config.limits.page_items_max {
-        let refusal = Refusal::field(ErrorCode::InvalidPayload, "agents", "has too many items");
+        let refusal = Refusal::field(
+            ErrorCode::InvalidPayload,
+            "agents",
+            "is a list with too many items. Split the list across several requests",
+        );
         return Err(refusal.at(&limit!(app.config.limits, page_items_max)).into());
     }
     let mut results = Vec::new();

@@ -97,7 +97,7 @@ async fn check_agents(app: &State, owner: UserId, agents: &mut Vec<AgentId>) -> 
     }
     for id in agents.iter() {
         if app.core.agents.owner_of(*id).await? != Some(owner) {
-            return Err(wrong(format!("{id} does not belong to the app's owner")).into());
+            return Err(wrong(format!("the agent {id} does not belong to the app's owner")).into());
         }
     }
     Ok(())
@@ -138,7 +138,9 @@ pub(super) async fn change(
             // A concurrent update won; retry on top of it.
             Err(StoreError::Conflict) => {}
             Err(StoreError::AlreadyExists) => {
-                let message = "one of the agents is already bound to another app".to_owned();
+                let message =
+                    "one of the agents is already bound to another app. An agent can belong to only one app"
+                        .to_owned();
                 return Err(Refusal::field(ErrorCode::InvalidPayload, "agents", message).into());
             }
             saved => {

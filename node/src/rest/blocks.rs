@@ -36,9 +36,12 @@ pub async fn list(app: State, caller: Caller) -> Handled {
 pub async fn create(app: State, caller: Caller, Body(block): Body<Block>) -> Handled {
     let agent = caller.acting()?.id;
     if block.agent_id == agent {
-        return Err(
-            Refusal::field(ErrorCode::InvalidPayload, "agent_id", "must not be your own agent id").into()
-        );
+        return Err(Refusal::field(
+            ErrorCode::InvalidPayload,
+            "agent_id",
+            "must not be your own agent id, because an agent cannot block itself",
+        )
+        .into());
     }
     app.core.agents.block(caller.acting()?, block.agent_id, block.expires_at).await?;
     Answer::created(&block)

@@ -377,7 +377,7 @@ impl PageParams {
                 Refusal::field(
                     ErrorCode::InvalidPayload,
                     "cursor",
-                    "must be a cursor from an earlier response",
+                    "is not valid. Pass the `cursor` value from an earlier response, unchanged",
                 )
             })?),
         };

@@ -43,7 +43,8 @@ pub async fn create_key(
     // A key that an agent issues cannot outlive the issuing credential.
     if let (Some(mine), None) = (caller.principal.expires_at, caller.principal.user) {
         if terms.expires_at.is_some_and(|end| end > mine) {
-            let message = "must not be later than the expiry of the credential used for this request";
+            let message =
+                "is too late. A new key cannot expire later than the credential that you use to create it";
             return Err(Refusal::field(ErrorCode::Forbidden, "expires_at", message).into());
         }
         terms.expires_at = terms.expires_at.or(Some(mine));

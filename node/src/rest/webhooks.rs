@@ -45,7 +45,7 @@ impl WebhookRequest {
             Refusal::field(
                 ErrorCode::InvalidPayload,
                 field,
-                "is an alias of another field in the request, and their values differ. Send only one of the two fields",
+                "is specified twice, under two alternative names and with different values. Send only one of the two fields",
             )
         };
         let url = match (self.url, self.callback_url) {

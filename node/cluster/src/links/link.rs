@@ -92,7 +92,7 @@ impl Link {
             }
             LinkMessage::Tick => self.tick(myself),
             LinkMessage::Overflowed(key) => {
-                tracing::warn!(peer = %key, "a node's outbox overflowed; resetting its session");
+                tracing::warn!(peer = %key, "too many messages are waiting to be sent to another node; resetting the session with that node");
                 self.raise_reset(key);
                 self.pump();
             }

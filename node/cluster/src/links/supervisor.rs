@@ -36,7 +36,7 @@ impl Actor for LinkSupervisor {
                 peer.actor.lock().as_ref().is_some_and(|actor| actor.get_id() == cell.get_id())
             };
             if let Some(peer) = self.nodes.all_peers().into_iter().find(is_its) {
-                tracing::error!(peer = %peer.name, %error, "a link crashed; starting it again");
+                tracing::error!(peer = %peer.name, %error, "the link to another node crashed; restarting the link");
                 self.nodes.begin_link(&peer);
                 peer.tell(LinkMessage::Crashed);
             }

@@ -109,7 +109,11 @@ impl Attempt {
     async fn claimed(&self) -> Result<Claimed, Failure> {
         let task = self.claim.task();
         let mut earlier = self.claim.last_turns(self.relay.history).await.map_err(refused)?;
-        let turn: Turn = earlier.pop().ok_or_else(|| Failure::transient("the task has no history"))?;
+        let turn: Turn = earlier.pop().ok_or_else(|| {
+            Failure::transient(
+                "cannot read the task's input, because Muster returned an empty history for the task",
+            )
+        })?;
         let thread = task["conversation_id"].as_str().map_or_else(|| turn.id.to_string(), str::to_owned);
         Ok(Claimed {
             earlier,

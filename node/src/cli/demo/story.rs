@@ -202,7 +202,7 @@ impl Narrator {
         self.seen.pieces.retain(|(seq, _)| *seq <= keep_seq);
         let kept = self.seen.article();
         if kept != ARTICLE[0] {
-            return Err(format!("the demo expected the first sentence to survive, but found {kept:?}").into());
+            return Err(format!("the demo expected the stream to keep the first sentence after worker A was killed, but found {kept:?}").into());
         }
         self.seen.was_taken_over = true;
         say("6. Worker B takes over, and repeats only the unfinished sentence:");

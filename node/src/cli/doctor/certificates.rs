@@ -70,7 +70,7 @@ fn remaining_ms(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<i64
     let Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) =
         verify_at(u64::MAX)
     else {
-        return Err(format!("{name} has no usable validity period").into());
+        return Err(format!("cannot read the start and expiry dates of the certificate {name}").into());
     };
     let now = system_clock::own_time();
     let remaining_ms = i64::try_from(not_after.as_secs())? * 1_000 - now.unix_ms();

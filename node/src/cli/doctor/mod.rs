@@ -206,7 +206,11 @@ fn io_uring(config: &Config, report: &mut Report) {
 fn clock(report: &mut Report) {
     let now = system_clock::own_time();
     if now.unix_ms() < EARLIEST_MS {
-        report.fail("clock", format!("{now} is in the past"), "Set the clock, and run a time service (NTP).");
+        report.fail(
+            "clock",
+            format!("this machine's clock is wrong: {now} is in the past"),
+            "Set the clock, and run a time service (NTP).",
+        );
     } else if report.0.iter().all(|finding| finding.check != "clock") {
         report.skip(
             "clock",

@@ -97,7 +97,8 @@ impl FromRequestParts<Arc<App>> for Administrator {
         let secret = presented_secret(&parts.headers);
         let who = Self::authenticate(app, secret.as_ref(), from, scope_of(parts)).boxed().await?;
         if chosen(header(&parts.headers, &HeaderName::from_static("x-agent-id"))).is_some() {
-            let message = "this endpoint does not accept X-Agent-ID. Remove the header, and use agent_id to filter lists";
+            let message = "this endpoint does not accept X-Agent-ID. Remove the header. To filter a list by agent, \
+                use the query parameter `agent_id`";
             return Err(Refusal::saying(ErrorCode::Forbidden, message).into());
         }
         Ok(who)

@@ -55,7 +55,7 @@ impl From<Denied> for Rejection {
             Denied::Expired => Self::Closed(CloseCode::TokenExpired, "the token has expired"),
             Denied::Outside => Self::Closed(
                 CloseCode::OutOfReach,
-                "none of the token's channels is allowed by the key that signed it",
+                "the token was signed with an app key that does not allow any of the channels listed in the token",
             ),
         }
     }

@@ -82,7 +82,7 @@ pub async fn create_token(app: State, asker: RealtimeCaller, body: Bytes) -> Han
                 // Reject an unusable token now rather than when its peer connects.
                 let checked = claims.clone().grant(backend.known.key.clone(), app.core.environment.now());
                 checked.map_err(|_| {
-                    wrong("channels must have at most 100 items, and at least one must match the key's channel patterns")
+                    wrong("the field `channels` must have at most 100 items, and must include at least one channel that the app key allows")
                 })?;
             }
             signed(&claims, backend.known.key.name(), &backend.secret)
@@ -113,7 +113,8 @@ fn for_end_user(
     let is_theirs =
         bound.end_users.as_ref().is_some_and(|settings| caller.principal.agent == Some(settings.agent_id));
     let Some(KeyKind::Secret(secret)) = bound.signing_key.as_ref().filter(|_| is_theirs) else {
-        let message = "only the agent in the app's end_users.agent_id can create tokens with `targets`";
+        let message = "this agent cannot create end user tokens (tokens with `targets`). Use the key of the agent \
+            whose id is in the app's end_users.agent_id setting";
         return Err(RealtimeError(Problem::ActionNotPermitted, Some(message.into())));
     };
     if request.channels.as_ref().is_some_and(|channels| !channels.is_empty()) {
@@ -130,7 +131,8 @@ async fn for_agent(app: &State, caller: &Caller, request: TokenRequest, lifetime
         || request.permissions.is_some()
     {
         return Err(wrong(
-            "only peerId and expiresInSec can be set, because an agent's token always has all of the agent's permissions",
+            "when you create a token for an agent, only peerId and expiresInSec can be set. Remove the \
+             other fields. The token always has the same permissions as the agent",
         ));
     }
     let own = caller.agent.as_ref().map(|agent| peer_of(agent.id));
@@ -143,9 +145,11 @@ async fn for_agent(app: &State, caller: &Caller, request: TokenRequest, lifetime
 }
 
 fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Claims, RealtimeError> {
-    let peer = request
-        .peer_id
-        .ok_or_else(|| wrong("peerId is missing. Set it to the id of the peer that will use the token"))?;
+    let peer = request.peer_id.ok_or_else(|| {
+        wrong(
+            "the field peerId is missing. Set it to an id for the person or program that will use the token",
+        )
+    })?;
     if request.targets.is_some() {
         check_name(&peer, &app.config.limits)
             .map_err(|refusal| RealtimeError(Problem::InvalidPeerId, refusal.named("peerId").message))?;
@@ -156,10 +160,10 @@ fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Clai
     request.targets.iter().try_for_each(|targets| check_targets(targets, &app.config.limits))?;
     request.tags.iter().try_for_each(|tags| tags.check("tags"))?;
     if request.permissions.as_ref().is_some_and(|permissions| permissions.len() > PERMISSIONS_MAX) {
-        return Err(wrong("permissions must have at most 16 items"));
+        return Err(wrong("the field `permissions` must have at most 16 items"));
     }
     for (metadata, bytes_max, message) in [
-        (&request.metadata, METADATA_BYTES_MAX, "metadata must be an object of at most 8 KiB"),
+        (&request.metadata, METADATA_BYTES_MAX, "the field `metadata` must be an object of at most 8 KiB"),
         (&request.peer_metadata, PEER_METADATA_BYTES_MAX, "peerMetadata must be an object of at most 4 KiB"),
     ] {
         check_metadata(metadata.as_ref(), bytes_max).map_err(|_| wrong(message))?;

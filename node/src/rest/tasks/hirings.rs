@@ -50,9 +50,12 @@ async fn client_of(app: &App, caller: &Caller, request: &HireRequest) -> Result<
     let mut own = app.core.agents.owned_by(user, page).await?.items;
     match (own.pop(), own.pop()) {
         (Some(agent), None) => may_spend(agent),
-        (None, _) => Err(refuse("you have no agent to act as the hiring's client. Register an agent first")),
+        (None, _) => Err(refuse(
+            "only an agent can hire another agent, and you have no agent. Register an agent first",
+        )),
         (Some(_), Some(_)) => Err(refuse(
-            "you have several agents, so specify which one is hiring. Use this field or the X-Agent-ID header",
+            "you have several agents, so specify which of them submits the task. Put that agent's id in \
+             this field or in the X-Agent-ID header",
         )),
     }
 }

@@ -92,7 +92,7 @@ pub async fn copy(from: Location<'_>, to: Location<'_>, progress: &dyn Fn(Progre
         }
         // The two may be one database, and the target would wait for the source's locks.
         Location::Postgres(_) if matches!(from, Location::Postgres(_)) && is_empty(&source.main).await? => {
-            Err(refused("the source is empty"))
+            Err(refused("the source is empty, so there is nothing to copy. Check the --from option"))
         }
         Location::Postgres(settings) => {
             Box::pin(postgres::write(&settings, async |target| fill(target, source).await)).await

@@ -63,8 +63,8 @@ pub async fn admit_node(sql: &Sql<'_>) -> Result<bool, Failure> {
     let is_finalized = check(sql).await? == own_schema();
     if !is_finalized {
         tracing::warn!(
-            "this upgrade can still be rolled back, so features that would prevent a rollback are \
-             disabled. To enable them, run `muster store finalize`"
+            "some new features are disabled so that this upgrade can still be rolled back. When you no \
+             longer need to roll back, enable the features with `muster store finalize`"
         );
     }
     Ok(is_finalized)
@@ -88,8 +88,8 @@ pub fn or_possible_before(condition: String, format: usize) -> String {
 /// Makes this release the oldest that can run on the store.
 pub async fn finalize(sql: &Sql<'_>) -> Result<(), Failure> {
     if stored_version(sql).await? != newest(sql.dialect()) {
-        let problem = "the store has the schema of another release. Upgrade the nodes first, and run this command with \
-                       the release that last migrated the store";
+        let problem = "the store has the schema of another release of Muster. Finish upgrading the nodes, then run \
+            this command with the same release as the nodes";
         return Err(StoreError::Unavailable(problem.into()).into());
     }
     let raise =

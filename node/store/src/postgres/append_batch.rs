@@ -125,7 +125,7 @@ impl Batch {
             };
             // A panicking callback must not affect the other callbacks.
             if catch_unwind(AssertUnwindSafe(|| answer.send(result))).is_err() {
-                tracing::error!("an append's completion callback panicked");
+                tracing::error!("internal error: a callback panicked after a write of stream chunks");
             }
         }
         self.barriers.into_iter().for_each(|(task, reply)| rest.add_barrier(task, reply));

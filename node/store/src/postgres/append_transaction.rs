@@ -82,7 +82,9 @@ pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<O
     for (append, result) in appends.iter().zip(&mut results) {
         if pending.contains(&append.task) {
             *result = Err(StoreError::Unavailable(
-                "some of the stream's idempotency keys cannot be read yet".into(),
+                "the chunks were not stored, because the stream's idempotency keys cannot yet be read \
+                 to check for duplicates. Retry later"
+                    .into(),
             ));
         } else if result.is_ok()
             && let Some(stream) = streams.get_mut(&append.task)

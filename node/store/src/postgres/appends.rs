@@ -114,7 +114,7 @@ impl Appends {
         if let Some(dispatcher) = dispatcher
             && dispatcher.await.is_err()
         {
-            tracing::error!("the store's appender did not shut down cleanly");
+            tracing::error!("the background job that stores stream chunks did not shut down cleanly");
         }
     }
 }

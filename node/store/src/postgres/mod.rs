@@ -115,7 +115,8 @@ impl Database {
             tracing::warn!(
                 allowed = probed.connections_max,
                 used,
-                "the node uses fewer connections than limits.store_connections_max, because PostgreSQL does not allow that many"
+                "PostgreSQL allows fewer connections than limits.store_connections_max, so the node \
+                 uses a smaller connection pool"
             );
         }
         let (shared, shares) = (Shared::default(), PoolSizes::of(used));

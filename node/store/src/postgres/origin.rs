@@ -74,7 +74,8 @@ pub async fn keep_current(pool: &Pool) -> StoreResult<()> {
     {
         tracing::warn!(
             "the database was restored or rewritten while this node was running, so responses may be \
-             incomplete. Stop all nodes, then start them again to reset the open tasks"
+             incomplete. Stop all nodes, then start them again. Muster resets the open tasks when the \
+             nodes start"
         );
     }
     Ok(())

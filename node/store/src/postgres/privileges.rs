@@ -23,9 +23,12 @@ pub fn explained(error: StoreError, target: &Target) -> StoreError {
             .map_or_else(|| "public".into(), quoted);
         advice(text, role, target.config.get_dbname().unwrap_or(role), &schema)
     } else if text.ends_with(TOO_MANY_CONNECTIONS) {
-        "raise the CONNECTION LIMIT or max_connections, or lower limits.store_connections_max on the other nodes".into()
+        "the database has no free connections, so raise the CONNECTION LIMIT or max_connections, or \
+         lower limits.store_connections_max on the other nodes"
+            .into()
     } else if text.contains("UnknownIssuer") {
-        "set sslrootcert or store.tls_ca to the certificate of the CA that signed the server's certificate"
+        "the server's certificate is not trusted, so set sslrootcert or store.tls_ca to the certificate \
+         of the CA that signed it"
             .into()
     } else if text.contains("UnsupportedCertVersion") {
         "the server's certificate uses X.509 version 1. Reissue it with a subjectAltName, or set \

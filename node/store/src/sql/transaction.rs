@@ -103,7 +103,9 @@ impl<T: 'static> Future for Typed<'_, T> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         Poll::Ready(match ready!(self.0.as_mut().poll(context)).map(Output::downcast) {
             Ok(Ok(result)) => Ok(*result),
-            Ok(Err(_)) => Err(StoreError::Unavailable("a transaction returned an unexpected type".into())),
+            Ok(Err(_)) => Err(StoreError::Unavailable(
+                "internal error: a transaction returned an unexpected type".into(),
+            )),
             Err(error) => {
                 crate::metrics::count_failure(&error);
                 Err(error)
@@ -116,6 +118,8 @@ impl<T: 'static> Future for Typed<'_, T> {
 pub fn ready<T>(future: impl Future<Output = Result<T, Failure>>) -> StoreResult<T> {
     match std::pin::pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result.map_err(StoreError::from),
-        Poll::Pending => Err(StoreError::Unavailable("an embedded store call was left pending".into())),
+        Poll::Pending => Err(StoreError::Unavailable(
+            "internal error: a call to the embedded store did not finish synchronously".into(),
+        )),
     }
 }

@@ -66,8 +66,8 @@ pub fn protect(folder: &Path, allow_readable: bool) -> StoreResult<()> {
         Ok(true) => {}
         Ok(false) => tracing::warn!(
             folder = %folder.display(),
-            "other users can list the store's folder, although they cannot read its files. Make the \
-             node's user the folder's owner, and set mode 700"
+            "other users can list the store's folder, although they cannot read its files. Use chown \
+             and chmod 700 to restrict the folder to the user that runs the node"
         ),
         Err(error) => {
             tracing::warn!(folder = %folder.display(), %error, "cannot check the permissions of the store's folder")

@@ -233,7 +233,7 @@ impl Work {
             // A panicking callback must not affect the other callbacks or the writer.
             let told = catch_unwind(AssertUnwindSafe(|| answer.give(committed.as_ref().err())));
             if told.is_err() {
-                tracing::error!("a write's completion callback panicked");
+                tracing::error!("internal error: a callback panicked after a write to the store");
             }
         }
         committed.is_ok()

@@ -253,7 +253,13 @@ impl LedgerStore for SqlStore {
             Err(StoreError::AlreadyExists) => {
                 let found = self.read(transaction!(|sql| entry(sql, &operation).await)).await;
                 // The existing entry may have been in the same group commit, and rolled back with it.
-                let failed = |_| StoreError::Unavailable("another entry in the batch failed".into());
+                let failed = |_| {
+                    StoreError::Unavailable(
+                        "the ledger entry was not stored, because another entry in the same database \
+                    transaction failed. Retry the request"
+                            .into(),
+                    )
+                };
                 found.map(Some).map_err(failed)
             }
             Err(error) => Err(error),

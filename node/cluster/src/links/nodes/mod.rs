@@ -239,7 +239,7 @@ impl Nodes {
         let link = Link { peer: peer.clone(), nodes: self.clone() };
         match ActorRuntime::spawn_linked_instant(None, link, (), hub.get_cell()) {
             Ok((actor, _)) => *peer.actor.lock() = Some(actor),
-            Err(error) => tracing::error!(peer = %peer.name, %error, "cannot start a link"),
+            Err(error) => tracing::error!(peer = %peer.name, %error, "cannot start a link to another node"),
         }
     }
 
@@ -310,7 +310,7 @@ impl Nodes {
         let is_too_much = peer.pending_bytes() + bytes.len() > pending_max;
         match connection {
             Some(connection) if is_too_much => {
-                tracing::warn!(peer = %connection.peer, "a node exceeded its send window; disconnecting");
+                tracing::warn!(peer = %connection.peer, "another node sent more unacknowledged data than is allowed; disconnecting");
                 connection.cut.cancel();
                 self.metrics.refused("flood");
             }

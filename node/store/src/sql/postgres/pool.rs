@@ -244,9 +244,9 @@ impl Pool {
             return Err(failure);
         }
         connection.set_at_rest(true);
-        in_doubt
-            .take()
-            .ok_or_else(|| StoreError::Unavailable("the result of a database call was lost".into()).into())
+        in_doubt.take().ok_or_else(|| {
+            StoreError::Unavailable("internal error: the result of a database call was lost".into()).into()
+        })
     }
 
     /// Rolls back a failed transaction, unless the connection is broken.

@@ -47,7 +47,9 @@ pub(super) async fn keep(
     }
     let others = "SELECT count(*) FROM turn_states WHERE task = ?1 AND name <> ?2";
     if sql.count(others, &values![*task, name]).await? >= NAMES_MAX {
-        let message = format!("a turn can store at most {NAMES_MAX} named states");
+        let message = format!(
+            "a turn can save conversation state under at most {NAMES_MAX} different names. Reuse an existing name"
+        );
         return Ok(Err(Refusal::field(ErrorCode::InvalidPayload, "name", message)));
     }
     let insert = format!(
