@@ -140,7 +140,7 @@ impl Host {
         }
         tokio::select! {
             drained = running.drain() => drained,
-            () = signals.next() => Err(Error::new("the host was interrupted while draining (waiting for its work to finish before shutdown)")),
+            () = signals.next() => Err(Error::new("the host was interrupted while draining its work")),
         }
     }
 
