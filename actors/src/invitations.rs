@@ -73,7 +73,7 @@ impl Invitations {
                 Ok(_) | Err(StoreError::NotFound) => continue,
                 // The record may be damaged, and must not hold back the others.
                 Err(error) => {
-                    tracing::warn!(%error, ?invitation, "cannot read an invitation; the next join tries again");
+                    tracing::warn!(%error, ?invitation, "cannot load an agent's invitation; will retry when the agent rejoins");
                     continue;
                 }
             };

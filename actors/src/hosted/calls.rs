@@ -77,7 +77,7 @@ impl Calls {
             None => {
                 return Err(Problem {
                     why: format!(
-                        "no host has registered the agent {name}. Check the name, and start its host"
+                        "no host has registered the agent {name}. Check the name, and start the process that hosts the agent"
                     ),
                     retry: true,
                 });

@@ -94,9 +94,9 @@ impl Line {
                 });
                 Ok(())
             }
-            (None, _) => {
-                Err("a host must send hello first, and wait for welcome before sending other frames")
-            }
+            (None, _) => Err(
+                "a host must send a `hello` frame first, and wait for the `welcome` frame before sending other frames",
+            ),
         }
     }
 
@@ -182,7 +182,7 @@ impl Connection for Line {
         if !self.has_hello.load(Ordering::Acquire)
             && self.silent_ms(now_ms) >= self.hosted.core.limits.handshake_timeout_ms
         {
-            self.close(CloseCode::Disconnected, "the host did not send hello in time");
+            self.close(CloseCode::Disconnected, "the host did not send its `hello` frame in time");
         }
     }
 

@@ -76,7 +76,10 @@ impl Requests {
     /// Ends the requests to a class that has changed its owner.
     pub(super) fn fail_class(&self, class: &str) {
         for request in self.pending.lock().values_mut().filter(|request| request.class == class) {
-            request.push(Part::Failed(Failure::NotRun, "the class has a new owner, or was deleted".into()));
+            request.push(Part::Failed(
+                Failure::NotRun,
+                "the request failed, because the hosted agent's class has a new owner, or was deleted".into(),
+            ));
         }
     }
 

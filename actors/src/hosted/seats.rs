@@ -153,7 +153,10 @@ impl Seats {
     /// Closes the clients of a class. They reconnect, and so are checked again.
     pub fn close_class(&self, class: &str) {
         for seat in self.all().into_iter().filter(|seat| seat.key.class == class) {
-            seat.close(CloseCode::Restart.number(), "the class has a new owner or access rule");
+            seat.close(
+                CloseCode::Restart.number(),
+                "disconnected because the hosted agent's class has a new owner or access rule. Reconnect",
+            );
         }
     }
 

@@ -84,7 +84,9 @@ impl Tunnels {
         match frame {
             TunnelFrame::Open { key, id } => {
                 if open.contains_key(&number) || !classes.iter().any(|class| class.class == key.class) {
-                    return Err("a tunnel must use an unused number and a class that this host serves");
+                    return Err(
+                        "cannot open the tunnel: its number is already in use, or this host does not serve the agent's class",
+                    );
                 }
                 let tunnel = self.create(number, key, id);
                 if open.len() < self.seats.relay.context.limits.hosted_tunnels_per_host_max {

@@ -78,7 +78,11 @@ impl Ledger {
         order: Order,
     ) -> Result<Posted, Refusal> {
         if from == to {
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "to", "must differ from `from`"));
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "to",
+                "the fields `to` and `from` must specify different accounts",
+            ));
         }
         let name = self.name(&order)?;
         let now = self.context.environment.now();
@@ -100,7 +104,7 @@ impl Ledger {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "id",
-                "must be another agent's entry, because an agent cannot reward itself",
+                "must identify a knowledge entry that another agent wrote, because an agent cannot reward itself",
             ));
         }
         let name = self.name(&order)?;

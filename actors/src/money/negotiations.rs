@@ -314,7 +314,7 @@ impl Negotiations {
             Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "session_id",
-                "cannot be used. Generate a new UUID",
+                "cannot be used for a new negotiation. Generate a new UUID",
             ))
         } else {
             Err(refusal)

@@ -142,7 +142,11 @@ impl Calls {
         if tasks.iter().all(|task| children.contains(task)) {
             return Ok(());
         }
-        Err(Refusal::field(ErrorCode::InvalidPayload, "tasks", "must contain only children of this task"))
+        Err(Refusal::field(
+            ErrorCode::InvalidPayload,
+            "tasks",
+            "must contain only the ids of this task's children",
+        ))
     }
 
     /// Builds the event for a worker's call. If it ends the claim or writes to the stream, first waits until earlier chunks are stored.

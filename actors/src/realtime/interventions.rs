@@ -79,7 +79,7 @@ fn problem(error: StoreError) -> Problem {
         StoreError::NotFound => Problem::NoQuestion,
         StoreError::LimitReached => Problem::TooManyQuestions,
         error => {
-            tracing::warn!(%error, "store operation on interventions failed");
+            tracing::warn!(%error, "cannot read or write a realtime question in the store");
             Problem::BackendError
         }
     }
@@ -245,7 +245,9 @@ impl Peer {
                 let part = interventions.list_open(app, Some(peer.grant.peer.to_string()), after, PAGE).await;
                 let open = match part {
                     Ok(open) => open,
-                    Err(error) => return tracing::warn!(%error, "cannot read a peer's interventions"),
+                    Err(error) => {
+                        return tracing::warn!(%error, "cannot load a realtime client's open questions");
+                    }
                 };
                 let Some(last) = open.last() else { return };
                 after = Some(last.id);

@@ -46,7 +46,7 @@ impl Rules {
                 return Err(Refusal::field(
                     ErrorCode::InvalidPayload,
                     "value",
-                    "is allowed only for a rule that sets `per`",
+                    "is allowed only for a rule that sets `per`. This rule has no separate limit for each tag value, so omit `value`",
                 ));
             }
             (per, value) => per.as_ref().zip(value).map(|(per, value)| comparable(per, value).into_owned()),

@@ -30,7 +30,8 @@ impl Delegation {
     /// The request as the client would send it.
     pub fn turn(&self, mut request: TurnRequest) -> Result<TurnRequest, Refusal> {
         if request.instruction.is_none() {
-            let message = "is missing. A worker must send an instruction, because it cannot write a message on behalf of a user";
+            let message = "is missing. When a worker adds a turn to a conversation, it must put the text in \
+                `instruction`. The `message` field is for text that a user wrote";
             return Err(Refusal::field(ErrorCode::InvalidPayload, "instruction", message));
         }
         if request.external_client.is_some() && request.external_client != self.owner.external_client {
@@ -71,7 +72,8 @@ impl Schedules {
         let root = self.access.root_of(task).await?;
         let client = self.store().agent(root.client).await?;
         if !worker.shares_owner_with(client.id, client.owner) {
-            let message = "a worker can create schedules and post turns only if it has the same owner as the task's client";
+            let message = "a worker can create schedules and add turns to conversations only if the worker's agent \
+                has the same owner as the task's client";
             return Err(Refusal::saying(ErrorCode::Forbidden, message));
         }
         let conversation = match root.turn_of() {

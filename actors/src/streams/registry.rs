@@ -176,7 +176,7 @@ impl Registry {
                         let _stream_gone = handle.inbox.push_always(Command::Changed);
                     }
                 }
-                Err(error) => tracing::warn!(%error, "cannot read a stream's owner"),
+                Err(error) => tracing::warn!(%error, "cannot look up which node owns a stream"),
             }
         });
     }

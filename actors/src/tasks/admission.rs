@@ -141,7 +141,7 @@ impl Admission {
             Refusal::field(
                 ErrorCode::NotFound,
                 "agreement_id",
-                "the agreement does not exist, or you are not its client",
+                "the agreement does not exist, or you are not the buyer in that agreement",
             )
         };
         let agreement = if_found(self.context.store.agreement(id).await)?.ok_or_else(unknown)?;

@@ -81,7 +81,9 @@ impl Announcer {
         match self.context.store.handoff_of_task(task.id).await {
             Ok(Some(handoff)) => publish_handoff(&self.context.pubsub, &handoff, task),
             Ok(None) => {}
-            Err(error) => tracing::error!(%error, "cannot read the handoff of a task"),
+            Err(error) => {
+                tracing::error!(%error, "cannot check whether another agent handed this task over; no handoff update was sent")
+            }
         }
     }
 
@@ -120,7 +122,7 @@ impl Announcer {
             Some(hiring) => match self.context.store.hiring(hiring).await {
                 Ok(hiring) => Some(hiring),
                 Err(error) => {
-                    tracing::error!(%error, "cannot read a hiring that has ended");
+                    tracing::error!(%error, "a task ended, but its hiring record cannot be loaded from the store");
                     None
                 }
             },
@@ -132,7 +134,9 @@ impl Announcer {
         if self.online.contains(task.provider) {
             match self.context.store.agent(task.provider).await {
                 Ok(agent) => self.notices.reputation_changed(&Arc::new(agent)),
-                Err(error) => tracing::error!(%error, "cannot read a provider"),
+                Err(error) => {
+                    tracing::error!(%error, "cannot load a task's provider, so its new reputation was not announced")
+                }
             }
         }
     }

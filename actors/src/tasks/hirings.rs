@@ -48,7 +48,7 @@ impl Hirings {
         key: Option<RequestHash>,
     ) -> Result<(Hiring, Task), Refusal> {
         if let Some(field) = request.agreement_id.map(|_| "agreement_id").or(request.up_to.map(|_| "up_to")) {
-            let message = "cannot be used for a hiring. Create a task instead";
+            let message = "cannot be used when you hire an agent. To use this field, create a task with POST /api/v1/tasks";
             return Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         }
         let parent = request.parent_task_id;

@@ -47,7 +47,7 @@ impl Replies {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "options",
-                "is allowed only for a conversation turn",
+                "is allowed only for a conversation turn. Omit the `options` field for this task",
             ));
         }
         request.is_forwarded = matches!(requester, Requester::Forwarded(..));

@@ -74,7 +74,9 @@ impl Retries {
             // With `from`, a retry of the requested task would repeat the steps that its retries have completed.
             if id != requested && refusal.field.as_deref() == Some("from") {
                 refusal.message = refusal.message.map(|text| {
-                    format!("{text}. To do so, retry {id}, which is the latest retry of this task")
+                    format!(
+                        "{text}. Send that request for the task {id}, which is the latest retry of this task"
+                    )
                 });
             }
             refusal

@@ -91,8 +91,8 @@ impl RetryChecks {
         kept.retain(|record| !inheritance.dropped.contains(&record.number));
         if open == earlier && has_url(&kept) || self.continues_child_with_url(old.id, kept).await? {
             let message = format!(
-                "this retry would reuse a callback URL that the retry {open} is still using. Cancel \
-                 that retry first, or set `from` to 0"
+                "this retry would reuse a callback URL that another retry, {open}, is still using. \
+                 Cancel that retry first, or set `from` to 0 to run all steps again"
             );
             return Err(Refusal::field(ErrorCode::InvalidPayload, "from", message));
         }

@@ -77,10 +77,16 @@ impl Handlers {
                 ));
             }
             if name == "on:task_handoff" {
-                return invalid("cannot include on:task_handoff. Set `handoffs` on a capability instead");
+                return invalid(
+                    "cannot include on:task_handoff. Set `handoffs` on a capability instead, to control \
+                    whether other agents can hand over tasks of that capability",
+                );
             }
             if name.starts_with(PREFIX) && !is_default(terms) {
-                return invalid("`price` and `handoffs` can be set only on the handler of a capability");
+                return invalid(
+                    "`price` and `handoffs` can be set only on the handler of a capability, not on a \
+                    handler whose name starts with `on:`",
+                );
             }
             handlers.insert(
                 name,

@@ -7,7 +7,7 @@ use jiff::{Span, SpanRelativeTo};
 pub enum InvalidDuration {
     #[error("M is ambiguous: write m for minutes, or give months in days, such as 30d")]
     MinutesOrMonths,
-    #[error("the last number is ambiguous without a unit: give each number one, such as 1h30m")]
+    #[error("the last number is ambiguous without a unit: add a unit to each number, such as 1h30m")]
     MissingUnit,
     #[error("a comma before three digits is ambiguous: write a number such as 3600s or 3.6s")]
     ThousandsOrFraction,

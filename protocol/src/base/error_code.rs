@@ -73,7 +73,7 @@ error_codes! {
     UnknownMetric = "unknown_metric", "VALIDATION_ERROR", 422, false, "The metric is unknown. Use one of the values listed in `metrics`.";
     InvalidAmount = "invalid_amount", "INVALID_AMOUNT", 422, false, "The amount is invalid. Send a non-negative decimal number with at most six decimal places.";
     NoPublicKey = "no_public_key", "VALIDATION_ERROR", 422, false, "The agent has no public key, so its signatures cannot be verified. Register a public key first.";
-    InvalidSignature = "invalid_signature", "VALIDATION_ERROR", 422, false, "The signature is invalid. Check your key, and compare the text that you signed with `expected_statement`. Use that field only for debugging, and never sign text supplied by the server.";
+    InvalidSignature = "invalid_signature", "VALIDATION_ERROR", 422, false, "The signature is invalid. Check your key, and compare the text that you signed with `expected_statement`. Always build the text to sign yourself: `expected_statement` comes from the server, and is only for debugging.";
     AlreadyExists = "already_exists", "ALREADY_EXISTS", 409, false, "A resource with that name already exists. Use the existing resource, or choose another name.";
     LimitReached = "limit_reached", "LIMIT_REACHED", 409, false, "The limit for this kind of resource has been reached. Remove resources that you no longer need, or ask the operator about the limit.";
     QuotaExceeded = "quota_exceeded", "QUOTA_EXCEEDED", 409, false, "The owner's stored data has reached its quota. Delete data such as finished tasks, or ask the operator to raise the quota.";
@@ -85,10 +85,10 @@ error_codes! {
     TaskTaken = "task_taken", "TASK_TAKEN", 409, false, "The task is already claimed, is delayed, or was just released by this worker. Claim another task.";
     OpenLimitReached = "open_limit_reached", "OPEN_LIMIT_REACHED", 409, false, "The task was not created, because a rule limits the number of open tasks. Submit it again when another task has ended. The `rule` and `open` fields contain the rule's name and limit.";
     HeldByRule = "held_by_rule", "HELD_BY_RULE", 409, false, "The task cannot start yet, because it would exceed the limit of the rule named in `rule`. Wait for capacity, or raise the limit.";
-    BudgetSpent = "budget_spent", "BUDGET_SPENT", 409, false, "The task's budget, or the budget of the rule named in `rule`, is spent. Raise the budget to continue.";
+    BudgetSpent = "budget_spent", "BUDGET_SPENT", 409, false, "A budget is spent. If the `rule` field is set, raise that rule's limit. Otherwise, raise the task's budget.";
     TaskNotActive = "task_not_active", "TASK_NOT_ACTIVE", 409, false, "The task's current status does not allow this action. Check the `status` field.";
     TaskEnded = "task_ended", "TASK_ENDED", 410, false, "The task has completed or was cancelled, so it cannot receive events. Stop sending events to this task.";
-    HiringNotActive = "hiring_not_active", "HIRING_NOT_ACTIVE", 409, false, "The hiring's current status does not allow this action. Check the `status` field.";
+    HiringNotActive = "hiring_not_active", "HIRING_NOT_ACTIVE", 409, false, "The hiring (a request to hire an agent) has a status that does not allow this action. Check the `status` field.";
     SessionExpired = "session_expired", "SESSION_EXPIRED", 409, false, "The negotiation has timed out or reached its limit of offers. Start a new negotiation.";
     SessionNotOpen = "session_not_open", "SESSION_NOT_OPEN", 409, false, "The negotiation has already ended. Check the outcome in `status`, and start a new negotiation if necessary.";
     RoundLimitReached = "round_limit_reached", "ROUND_LIMIT_REACHED", 409, false, "The negotiation ended because it reached its limit of offers. Start a new negotiation.";
@@ -115,11 +115,11 @@ error_codes! {
     StaleCheckpoint = "stale_checkpoint", "STALE_CHECKPOINT", 409, false, "A newer checkpoint already exists. Use a sequence number above the value in `seq`.";
     IdempotencyPending = "idempotency_pending", "IDEMPOTENCY_PENDING", 409, true, "A request with this idempotency key is still running. Retry to get its response.";
     IdempotencyMismatch = "idempotency_mismatch", "IDEMPOTENCY_MISMATCH", 422, false, "This idempotency key was used for a different request. Use a new key for each new request.";
-    AnswerNotKept = "answer_not_kept", "IDEMPOTENCY_ANSWER_NOT_KEPT", 409, false, "A request with this key already ran, and returned the HTTP status in `answer_status`. Its response is unavailable because it was too large, contained a secret, or was erased. Read the resource instead of repeating the request.";
+    AnswerNotKept = "answer_not_kept", "IDEMPOTENCY_ANSWER_NOT_KEPT", 409, false, "A request with this idempotency key already ran, and returned the HTTP status in `answer_status`. Its response is unavailable because it was too large, contained a secret, or was erased. Read the resource instead of repeating the request.";
     MessageNotActive = "message_not_active", "MESSAGE_NOT_ACTIVE", 409, false, "The message's current status does not allow this action. Check the `status` field.";
     CapabilityMismatch = "capability_mismatch", "CAPABILITY_MISMATCH", 422, false, "The recipient lacks the required capabilities listed in `missing`. Choose another recipient.";
     WebhookDisabled = "webhook_disabled", "WEBHOOK_DISABLED", 409, false, "The webhook was disabled after days of failed deliveries. Fix the receiver, then delete the webhook and create it again.";
-    HandoffNotActive = "handoff_not_active", "HANDOFF_NOT_ACTIVE", 409, false, "The handoff's current status does not allow this action. Check the `status` field.";
+    HandoffNotActive = "handoff_not_active", "HANDOFF_NOT_ACTIVE", 409, false, "The handoff (an offer to pass a task to another agent) has a status that does not allow this action. Check the `status` field.";
     ProtocolVersionIncompatible = "protocol_version_incompatible", "PROTOCOL_VERSION_INCOMPATIBLE", 422, false, "The two agents do not both support this protocol version. Choose a version that is listed in both `yours` and `theirs`.";
     ProtocolVersionBlocked = "protocol_version_blocked", "PROTOCOL_VERSION_BLOCKED", 426, false, "Support for this protocol version ended at the time in `sunset_at`. Use a newer version.";
     AgentUnavailable = "agent_unavailable", "AGENT_UNAVAILABLE", 503, true, "The agent is suspended, banned or inactive. Choose another agent, or retry when the agent is active.";

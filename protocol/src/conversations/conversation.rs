@@ -302,7 +302,8 @@ impl Conversation {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "context",
-                "is allowed only for a turn that has no previous turn",
+                "is allowed only for a turn that has no previous turn. This turn continues an existing \
+                 history, so omit the `context` field",
             ));
         }
         self.check_length(limits)?;
@@ -318,8 +319,10 @@ impl Conversation {
                 Err(limit.refusal(ErrorCode::LimitReached))
             }
             IfBusy::Wait if turn.cannot_be_resent && instructions >= OPEN_INSTRUCTIONS_MAX => {
-                let message =
-                    format!("{OPEN_INSTRUCTIONS_MAX} instructions are already waiting in this conversation");
+                let message = format!(
+                    "{OPEN_INSTRUCTIONS_MAX} turns sent with `instruction` are already waiting in this \
+                        conversation. Retry after one has ended"
+                );
                 Err(Refusal::saying(ErrorCode::LimitReached, message))
             }
             IfBusy::Wait if !turn.cannot_be_resent && self.is_nearly_full(limits) => {

@@ -278,7 +278,7 @@ impl TurnRequest {
             let field = if self.previous_task_id.is_some() { "previous_task_id" } else { "if_busy" };
             return Err(invalid(
                 field,
-                "cannot be used to replace or interrupt other turns when you send an instruction",
+                "cannot be used to replace or interrupt other turns when the request sets the `instruction` field",
             ));
         }
         Ok(self.instruction.as_ref())

@@ -22,7 +22,11 @@ impl Window {
 
     #[must_use]
     pub fn not_on_path() -> Refusal {
-        Refusal::field(ErrorCode::InvalidPayload, "after", "must be an earlier turn of this history")
+        Refusal::field(
+            ErrorCode::InvalidPayload,
+            "after",
+            "must be the id of an earlier turn in this conversation's history",
+        )
     }
 }
 

@@ -84,7 +84,7 @@ fn check_source(jobs: &Jobs, turn: &NewTurn, conversation_exists: bool) -> Resul
     if turn.poster.is_some_and(|poster| !jobs.get(&poster).is_some_and(is_open)) {
         return Err(Refusal::saying(
             ErrorCode::TaskNotActive,
-            "the task cannot post a turn, because the task has ended",
+            "the task cannot add a turn to a conversation, because the task has ended",
         ));
     }
     if !conversation_exists && turn.job.task().is_some_and(Task::is_retry) {

@@ -44,7 +44,8 @@ pub fn agent_of(peer: &str) -> Option<AgentId> {
     peer[start.len()..].trim().parse().ok()
 }
 
-const INVALID_CHUNK: Problem = Problem::Invalid("data must be a string or an object on a task's stream.");
+const INVALID_CHUNK: Problem =
+    Problem::Invalid("To publish to a task's stream, set `data` to a string or an object.");
 
 /// The mount and topic that a channel maps to; `None` for the app's own channels.
 ///

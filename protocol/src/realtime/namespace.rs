@@ -22,7 +22,7 @@ pub(super) const INVALID_SINCE: Problem =
     Problem::Invalid("`since` must be a sequence number (a non-negative integer).");
 pub(super) const INVALID_LAST: Problem = Problem::Invalid("`last` must be a non-negative integer.");
 pub(super) const INVALID_GROUP: Problem =
-    Problem::Invalid("group must be a string of 1 to 64 bytes, without control characters.");
+    Problem::Invalid("`group` must be a string of 1 to 64 bytes, without control characters.");
 pub const INVALID_SLOTS: Problem =
     Problem::Invalid("`slots` must be an integer from 0 to 100, and requires `group`.");
 const UNKNOWN_OPTION: Problem = Problem::Invalid(

@@ -54,9 +54,9 @@ problems! {
     AlreadyAnswered = "already_answered", 409, "The question already has a different answer, was cancelled, or has expired. Do not retry the answer.";
     NoSuchOption = "invalid_answer", 400, "The answer is not valid for this question. Send one of the question's options.";
     TooManyQuestions = "too_many_interventions", 429, "The app has reached its limit of open questions. Answer or cancel some questions first.";
-    ClaimLost = "claim_lost", 409, "The message was already processed, or was returned to the group. Stop processing this delivery.";
+    ClaimLost = "claim_lost", 409, "The message was already processed, or was returned to the consumer group's queue. Stop processing this delivery.";
     QueueFull = "queue_full", 429, "The app's group queues are full. Retry after consumers have processed some messages.";
-    TooManyGroups = "too_many_groups", 429, "The limit of groups with slots is reached: 32 per channel, or 10,000 per app. Reuse a group, or wait for one to expire. A group expires a day after its last member leaves.";
+    TooManyGroups = "too_many_groups", 429, "Too many consumer groups use `slots`. The limit is 32 per channel, or 10,000 per app. Reuse a group, or wait for one to expire. A group expires a day after its last member leaves.";
     BackendError = "backend_error", 503, "The server's store is unavailable. Retry later.";
     InternalError = "internal_error", 500, "An internal server error occurred. Retry later.";
     InvalidRequest = "invalid_request", 400, "A field is missing, has the wrong type, or is out of range. Correct the field, and send the request again.";

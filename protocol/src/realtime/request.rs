@@ -122,7 +122,9 @@ fn number(value: Option<&RawValue>, otherwise: Problem) -> Result<Option<u64>, P
 
 const INVALID_KEY: Problem = Problem::Invalid("idempotencyKey must be a string of 1 to 128 characters.");
 const INVALID_DELAY: Problem = Problem::Invalid("delayMs (or delay_ms) must be a non-negative integer.");
-const INVALID_DELIVERY: Problem = Problem::Invalid("delivery must be the object that came with the message.");
+const INVALID_DELIVERY: Problem = Problem::Invalid(
+    "`delivery` must be a copy of the `delivery` object that you received with the message.",
+);
 
 /// Validates an idempotency key.
 pub fn check_key(key: &str) -> Result<(), Problem> {
@@ -154,7 +156,7 @@ fn question(frame: &str) -> Result<Question, Problem> {
     read_object(frame).map_err(|refusal| match refusal.field.as_deref() {
         Some("to") => Problem::Invalid("`to` must be the id of the peer that should answer."),
         Some("from") => Problem::Invalid("`from` must be a string."),
-        Some("question") => Problem::Invalid("question is missing."),
+        Some("question") => Problem::Invalid("The `question` field is missing."),
         Some("options") => INVALID_OPTIONS,
         Some("deadline_ms" | "deadlineMs") => INVALID_DEADLINE,
         Some("idempotency_key" | "idempotencyKey") => INVALID_KEY,

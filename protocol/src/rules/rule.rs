@@ -123,11 +123,12 @@ impl Rule {
             None if self.is_fair() => {
                 return Err(invalid(
                     "fair",
-                    "needs `per`, which specifies the tag whose values share the capacity",
+                    "needs `per`. For example, set `fair` together with `per: \"org\"` to share workers \
+                     fairly between the values of the `org` tag",
                 ));
             }
             None if self.exceptions.is_some() => {
-                return Err(invalid("exceptions", "is allowed only when `per` is set"));
+                return Err(invalid("exceptions", "this field is allowed only when `per` is set"));
             }
             None => {}
         }
@@ -202,12 +203,16 @@ impl Rule {
             return Err(invalid("time_zone", "is allowed only when `every` is \"day\" or \"month\""));
         }
         if matches!(self.then, Some(Then::Fail | Then::Ask)) && meters.contains(TASKS) {
-            return Err(invalid("then", "must be \"wait\" in a rule that limits the `tasks` meter"));
+            return Err(invalid(
+                "then",
+                "this field must be \"wait\" if the rule's `use` field sets a limit for `tasks`",
+            ));
         }
         if self.then == Some(Then::Ask) && self.every_ms.is_some() {
             return Err(invalid(
                 "then",
-                "cannot be \"ask\" unless `every` is \"day\" or \"month\", because an approval applies to one such period",
+                "this field can be \"ask\" only if `every` is \"day\" or \"month\", because an approval \
+                 raises the limit for one day or month",
             ));
         }
         match (meters.len(), self.every_ms, self.every) {
@@ -219,10 +224,13 @@ impl Rule {
             (0, None, None) => Err(Refusal::invalid(
                 "a rule must set `running`, `open`, `use` or `fair`. A rule that sets `then` must also set `use`",
             )),
-            (0, ..) => Err(invalid("use", "is missing. Specify a limit such as {\"tasks\": 60}")),
-            (METERS_MAX.., ..) => {
-                Err(invalid("use", "has too many meters. The meters in `exceptions` count towards the limit"))
+            (0, ..) => {
+                Err(invalid("use", "this field is missing. Set `use` to a limit such as {\"tasks\": 60}"))
             }
+            (METERS_MAX.., ..) => Err(invalid(
+                "use",
+                "the rule has too many meters (measured quantities, such as cost). Remove some from `use` or `exceptions`",
+            )),
             (_, Some(ms), None) if EVERY_MS.contains(&ms) => Ok(()),
             (_, None, Some(_)) => Ok(()),
             _ => Err(invalid(

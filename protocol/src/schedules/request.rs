@@ -240,7 +240,7 @@ impl Definition {
         if task.up_to.is_some() {
             return Err(invalid(
                 "up_to",
-                "cannot be used in a schedule. The scheduled task can call a child task with up_to instead",
+                "cannot be used in a schedule. Instead, have the scheduled task create a child task that sets `up_to`",
             ));
         }
         if task.external_client.is_some() {
@@ -253,7 +253,8 @@ impl Definition {
         if self.conversation.is_some() && is_empty {
             return Err(invalid(
                 "input",
-                "is missing. A schedule in a conversation uses the input as the turn's instruction",
+                "is missing. Each run of this schedule adds a turn to the conversation, so set `input` \
+                 to the instruction that the agent should follow",
             ));
         }
         let tags = task.tags.unwrap_or_default().inheriting(&self.inherited_tags)?;

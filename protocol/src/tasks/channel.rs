@@ -195,7 +195,7 @@ impl StreamState {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "seq",
-                "must be at least 1, because this stream started at 1",
+                "must be at least 1, because this stream's chunks are numbered from 1",
             ));
         }
         let bytes = self.bytes.saturating_add(size as u64);

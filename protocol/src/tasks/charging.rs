@@ -13,8 +13,12 @@ impl Task {
         if total <= up_to {
             return Ok(());
         }
-        Err(Refusal::field(ErrorCode::InvalidAmount, "charged", "must not exceed the task's up_to amount")
-            .with("max", &up_to))
+        Err(Refusal::field(
+            ErrorCode::InvalidAmount,
+            "charged",
+            "must not exceed the task's up_to amount, which is the most that the client agreed to pay",
+        )
+        .with("max", &up_to))
     }
 
     /// Raises what the task has paid to `total`, and returns the entry for the difference.

@@ -120,7 +120,7 @@ fn read_part(
         return Err(Refusal::field(
             ErrorCode::InvalidPayload,
             field,
-            "is allowed only with a part of type step",
+            "is allowed only when `part.type` is \"step\"",
         ));
     }
     let Some(mut part) = part else { return Ok(None) };

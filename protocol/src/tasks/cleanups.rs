@@ -77,7 +77,7 @@ impl DeferRequest {
         if task.cleanup().is_some() {
             return Err(Refusal::saying(
                 ErrorCode::InvalidPayload,
-                "a cleanup task cannot defer another cleanup",
+                "a cleanup task cannot defer another cleanup. Register all cleanups in the original task",
             ));
         }
         let request =
@@ -221,8 +221,8 @@ pub struct CleanupView {
 pub fn check_none_submitted(cleanups: &[CleanupView]) -> Result<(), Refusal> {
     let Some(cleanup) = cleanups.iter().find(|cleanup| cleanup.task_id.is_some()) else { return Ok(()) };
     let message = format!(
-        "is missing: the cleanup '{}' was submitted when the task ended, and may have undone earlier \
-         steps. Set `from` to the first step to run again",
+        "is missing: the cleanup '{}' was submitted when the original task ended, and may have undone \
+         earlier steps. Set `from` to the first step to run again",
         cleanup.capability
     );
     Err(misfit("from", message))

@@ -27,7 +27,7 @@ impl Host {
             state.acknowledge();
         }
         match frame {
-            FromHost::Hello(_) => return Err("a host must send hello only once"),
+            FromHost::Hello(_) => return Err("a host must send the `hello` frame only once"),
             FromHost::Ack(got) if state.link.acknowledged(got) => {}
             FromHost::Ack(_) => return Err("the host acknowledged more frames than the server sent"),
             FromHost::Of(number, frame) => self.forward(&mut state, line, number, frame, text),

@@ -129,7 +129,7 @@ impl Shared {
         }
         span::spawn(async move {
             if let Err(error) = self.context.store.note_heard(task, direction, agent).await {
-                tracing::warn!(%error, "cannot record a stream's delivery; the next join gets it again");
+                tracing::warn!(%error, "cannot record that an agent received a stream; the stream will be resent when the agent rejoins");
             }
             self.heard.lock().remove(&(task, agent, direction));
         });

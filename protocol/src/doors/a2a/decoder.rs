@@ -208,7 +208,9 @@ impl TaskDecoder {
         let failed = |kind| {
             Outcome::Failed(Failure::lasting(
                 kind,
-                text.clone().unwrap_or_else(|| format!("the server's task is {}", state.as_str())),
+                text.clone().unwrap_or_else(|| {
+                    format!("the A2A server's task did not complete. Its state is {}", state.as_str())
+                }),
             ))
         };
         Ok(match state {

@@ -175,7 +175,10 @@ impl Decoder for ChunkDecoder {
             return Ok(Some(Outcome::Failed(failure)));
         }
         if event.has("type") && !event.has("choices") && event.kind() != "ping" {
-            return Err(invalid("choices", "is missing: check the URL and --protocol"));
+            return Err(invalid(
+                "choices",
+                "is missing. An OpenAI chat completion event must have a `choices` field, so check the URL and --protocol",
+            ));
         }
         choices.first().map(|choice| self.choice(choice, parts)).transpose()?;
         Ok(None)

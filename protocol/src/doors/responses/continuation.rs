@@ -190,7 +190,10 @@ impl Request {
         let asked =
             place.and_then(|place| exchanged.rounds.get(place)).map_or(&[][..], |round| &round.asked[..]);
         if given.keys().any(|index| asked.iter().all(|asked| asked.index != *index)) {
-            return Err(invalid("input", "must contain answers only to requests in the previous response"));
+            return Err(invalid(
+                "input",
+                "must not answer a tool call or approval request that was not in the previous response",
+            ));
         }
         let said = self.said();
         let is_same_target = is_target_of(&self.model, task);
@@ -213,7 +216,8 @@ impl Request {
             }
             _ => Err(invalid(
                 "model",
-                "must be the same model as in the request that started the waiting task",
+                "must not change when you send tool results or approvals. Set `model` to the value that \
+                 you used to start the task",
             )),
         }
     }
@@ -230,9 +234,9 @@ impl Request {
                 }
                 "tool" => {
                     let answer = exchanged.answer_in(message);
-                    given.extend([
-                        answer.ok_or_else(|| refused("must answer an item of the previous response"))?
-                    ]);
+                    given.extend([answer.ok_or_else(|| {
+                        refused("must answer a tool call or approval request from the previous response")
+                    })?]);
                 }
                 _ => {}
             }

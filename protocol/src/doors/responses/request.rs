@@ -59,7 +59,10 @@ fn read_options(body: &Object) -> Result<Object, Refusal> {
         return Err(no_compaction().named("context_management"));
     }
     if body.has("prompt") {
-        return Err(invalid("prompt", "is not supported: send instructions in place of a stored prompt"));
+        return Err(invalid(
+            "prompt",
+            "is not supported: Muster has no stored prompts. Send the prompt's text in the `instructions` field",
+        ));
     }
     body.optional::<String>("instructions")?;
     body.optional::<bool>("store")?;

@@ -79,7 +79,9 @@ fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
             return Ok(HostRequest::Store(Command::Schedule(wish)));
         }
         "schedules" => return Ok(HostRequest::Store(Command::Schedules(flat.id, flat.skip))),
-        "cancel" => return Ok(HostRequest::Store(Command::Cancel(flat.id.ok_or("id is missing")?))),
+        "cancel" => {
+            return Ok(HostRequest::Store(Command::Cancel(flat.id.ok_or("the field `id` is missing")?)));
+        }
         "sync" => return Ok(HostRequest::Sync),
         "delete" => return Ok(HostRequest::Store(Command::Delete)),
         other => return Err(format!("the server does not support the request type {other:.100}")),

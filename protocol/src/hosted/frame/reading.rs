@@ -157,7 +157,7 @@ impl Flat<'_> {
     }
 
     fn pages(&self, most: usize) -> Result<Pages, String> {
-        let size = self.size.ok_or("size is missing")?;
+        let size = self.size.ok_or("the field `size` is missing")?;
         if size as usize > most {
             return Err(format!("a database can have at most {most} pages"));
         }
@@ -218,7 +218,7 @@ fn spoken(flat: &mut Flat<'_>, sizes: Sizes) -> Result<InstanceFrame, String> {
             InstanceFrame::Send { to, body: flat.message(sizes)? }
         }
         "state" => {
-            let value = flat.value.ok_or("value is missing")?;
+            let value = flat.value.ok_or("the field `value` is missing")?;
             within("a state", value.get().len(), sizes.message_bytes_max)?;
             InstanceFrame::State { value: Json::from_raw(value), from: flat.from }
         }

@@ -200,7 +200,11 @@ impl Instance {
             .queue
             .extract(|waiting| matches!(&waiting.event, Event::Timer(firing) if firing.timer.id == id))
         {
-            self.refuse(&waiting, Failure::NotRun, "the timer was changed".into());
+            self.refuse(
+                &waiting,
+                Failure::NotRun,
+                "this run was skipped because the timer was changed".into(),
+            );
         }
     }
 

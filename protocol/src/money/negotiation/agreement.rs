@@ -231,7 +231,7 @@ impl Document {
                 // A side is bound only by what it has signed.
                 if self.accept.agent_id != agent {
                     return Err(format!(
-                        "{what} is missing, and that agent did not sign the acceptance either"
+                        "{what} is missing, and the agent whose offer is missing did not sign the acceptance either"
                     ));
                 }
                 continue;

@@ -101,7 +101,7 @@ impl Amounts {
             is_plain && (1..=NAME_CHARS_MAX).contains(&name.chars().count())
         };
         let message = if self.0.len() > METERS_MAX {
-            format!("must have at most {METERS_MAX} meters")
+            format!("must have at most {METERS_MAX} meters (measured quantities, such as cost)")
         } else if !self.iter().all(|(meter, _)| meter == PAID || is_name(meter)) {
             format!("a meter name must have 1 to {NAME_CHARS_MAX} letters, digits or any of _-.:/")
         } else if self.iter().any(|(_, micros)| micros > UNITS_MAX * ONE) {

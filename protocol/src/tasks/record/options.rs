@@ -121,7 +121,7 @@ impl Budget {
             if if_spent != IfSpent::Ask || amounts.iter().any(|(meter, _)| most.get(meter).is_none()) {
                 return Err(misfit(
                     "user_budget_max",
-                    "must include every meter in the budget, and requires if_spent to be \"ask\"",
+                    "must have an amount for every key in `budget`, and is allowed only when `if_spent` is \"ask\"",
                 ));
             }
         }

@@ -45,8 +45,8 @@ impl PostChain {
     pub fn extended(self, used: &Amounts) -> Result<Self, Refusal> {
         if self.is_long() && self.budget.iter().any(|(meter, max)| used.get(meter) >= Some(max)) {
             let message = format!(
-                "cannot post another turn. The turns posted so far have spent the budget ({}) of the \
-                 task that posted the first turn",
+                "cannot post another turn. When a task starts a chain of turns that post further turns, \
+                 the whole chain shares that task's budget ({}). The budget is now spent",
                 self.budget
             );
             return Err(Refusal::saying(ErrorCode::BudgetSpent, message));

@@ -170,7 +170,10 @@ pub fn check_questions(questions: &mut [Question], limits: &Limits) -> Result<()
             return invalid("id", "must be unique within the task");
         }
         if question.kind == QuestionKind::Tool && question.call.is_none() {
-            return invalid("call", "is missing. Specify the id of the tool call that the client should run");
+            return invalid(
+                "call",
+                "is missing. Set the `call` field to the id of the tool call that the client should run",
+            );
         }
         if question.default.as_ref().is_some_and(|default| !question.takes(default)) {
             return invalid("default", "must be true or false for an approval");

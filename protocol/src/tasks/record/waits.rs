@@ -17,7 +17,7 @@ use crate::limits::{Limits, check_document};
 
 /// Why an answer is refused whose question the task has not asked.
 pub const NOT_OPEN: &str = "must be the id of one of the task's questions, but this question is not open yet. To send data before \
-    the task waits for it, send an event: POST /api/v1/tasks/{id}/events";
+    the task has asked for the data, send an event: POST /api/v1/tasks/{id}/events";
 
 text_forms! {
     /// The reason why a task is waiting.

@@ -43,13 +43,13 @@ close_codes! {
     Overloaded = 1013, "The client read too slowly. Reconnect, and read messages as they arrive.";
     InvalidToken = 4001, "The key or token for `/v1` is invalid or revoked. Reconnect with a different credential.";
     TokenExpired = 4002, "The token for `/v1` has expired. Reconnect with a new token.";
-    OutOfReach = 4003, "None of the channels in the `/v1` token is allowed by the key that signed it. Create a token with allowed channels.";
+    OutOfReach = 4003, "The `/v1` token lists only channels that its signing key cannot access. Create a token for channels that the key allows.";
     TooManyConnections = 4010, "The app has reached its connection limit at `/v1`. Reconnect after 30 seconds.";
     TooManyMessages = 4011, "The `/v1` connection exceeded its rate limit. Reconnect, and send frames more slowly.";
     Removed = 4020, "The app disconnected this peer from `/v1`. Reconnect only if the app still allows the peer.";
     Unsupported = 4400, "The client requested an unsupported transport or a sub-agent at `/agents`. Remove that option.";
-    NoCredential = 4401, "The class at `/agents` requires a credential. Reconnect with a key, token or session.";
-    ForeignClass = 4403, "A class offered at `/socket/host` belongs to another owner, or the owner has too many classes. Rename the class, or delete unused classes.";
+    NoCredential = 4401, "This class of hosted agents at `/agents` requires a credential. Reconnect with a key, token or session.";
+    ForeignClass = 4403, "The server cannot register an agent class at `/socket/host`: the class belongs to another owner, or you have too many classes. Rename the class, or delete unused classes.";
 }
 
 /// Whether a peer may send this code (RFC 6455 §7.4): the reserved ones must not appear on the wire.

@@ -39,7 +39,7 @@ impl Step<'_> {
         self.revoke(Reason::Released);
         if is_only_offered {
             return self.fail_after_restore(
-                "the task's handoff may have been accepted or declined after the backup",
+                "the backup does not show whether the agent that was offered this task accepted the handoff",
             );
         }
         if let Some(obstacle) = held.and_then(|claim| self.obstacle_to_replay(claim)) {
