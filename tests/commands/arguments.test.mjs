@@ -179,7 +179,10 @@ test("the operator reads everything, and changes nothing by it", async () => {
     const unnamed = await server.request("GET", `/api/v1/${path}`, as);
     assert.deepEqual(
       [unnamed.status, unnamed.error.message],
-      [403, "set the X-Agent-ID or X-User-ID header to select the account to read"],
+      [
+        403,
+        "the operator token has no account of its own, so set the X-Agent-ID or X-User-ID header to select the account to read",
+      ],
       path,
     );
     const named = await server.request("GET", `/api/v1/${path}`, { ...as, agent: client.id });
@@ -188,7 +191,7 @@ test("the operator reads everything, and changes nothing by it", async () => {
   const ofUser = await server.request("GET", "/api/v1/messages", { ...as, headers: { "x-user-id": user.id } });
   assert.notEqual(
     ofUser.error?.message,
-    "set the X-Agent-ID or X-User-ID header to select the account to read",
+    "the operator token has no account of its own, so set the X-Agent-ID or X-User-ID header to select the account to read",
     "a user is somebody, too",
   );
   assert.ok((await ids("webhooks")).includes(webhook.id));
