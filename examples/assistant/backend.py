@@ -33,14 +33,14 @@ def signed_in_user(request: Request) -> str:
 
 
 def require_staff(request: Request) -> None:
-    """Replace this with your sign-in too. Here, it only keeps other sites' pages out."""
+    """Replace this with your sign-in too. The example only rejects cross-site requests."""
     if request.headers.get("sec-fetch-site", "none") not in ("none", "same-origin"):
         raise HTTPException(403)
 
 
 @asynccontextmanager
 async def set_rules(_app: Starlette) -> AsyncIterator[None]:
-    # Only for the sub-agents, so that no limit stops a payment.
+    # The first two rules apply only to sub-agents, so that they never delay a payment.
     studies = {"capability": "study"}
     await muster.rule("jobs", match=studies, per="org", running=3)
     await muster.rule("daily-cost", match=studies, per="org", use={"cost": "20.00"}, every="day", then="fail")
@@ -53,9 +53,9 @@ async def set_rules(_app: Starlette) -> AsyncIterator[None]:
 async def session(request: Request) -> Response:
     user, zone = signed_in_user(request), request.query_params.get("time_zone", "")
     zone = zone if zone in TIME_ZONES else "UTC"
-    # Jobs, reminders and reports inherit these.
+    # Jobs, reminders and reports inherit these tags.
     tags = {"org": ORG_OF_USER[user], "time_zone": zone}
-    # Declaring it again changes nothing, unless the user has travelled.
+    # Declaring the schedule again has no effect unless the user's time zone has changed.
     await muster.schedule(
         "digest",
         "assistant",

@@ -1,4 +1,4 @@
-"""Runs the stand-ins for all tests. The worker reads their addresses when it is imported."""
+"""Runs the mocks for all tests. The worker reads their addresses when it is imported."""
 
 import os
 import socket

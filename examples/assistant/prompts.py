@@ -1,4 +1,4 @@
-"""All that the worker tells the model."""
+"""The prompts that the worker sends to the model."""
 
 ASSISTANT = """You are the assistant of a shop for tea and teaware. Answer briefly, in the user's language.
 Use your tools for orders, refunds, research, reminders and files, and never claim what no tool has confirmed.

@@ -1,4 +1,4 @@
-"""The client of your shop and its payments. stand_ins/shop.py plays their API."""
+"""The client of your shop and its payments. stand_ins/shop.py mocks their API."""
 
 import hmac
 import os

@@ -1,4 +1,4 @@
-"""Tests the worker on a temporary node, with the stand-ins. Run it with `pytest`."""
+"""Tests the worker on a temporary node, with the mocks. Run it with `pytest`."""
 
 import os
 import time
@@ -107,3 +107,11 @@ def test_research_asks_for_budget_and_outlives_a_failed_sub_agent(muster, chat):
     muster.skip(timedelta(days=2))
     report = muster.client.read(job.result()).decode()
     assert (report.count("## "), report.count(prompts.NO_FINDING)) == (30, 1)
+
+
+def test_the_teapot_can_be_refunded_after_another_purchase(chat):
+    chat.start_job("Buy a kettle")
+    chat.orders()[0].state = "shipped"
+    chat.muster.client.task(chat.start_job("Refund my teapot")).answer("refund", True)
+    assert "have refunded" in chat.last_answer()
+    assert {order.item: order.state for order in chat.orders()} == {"kettle": "shipped", "teapot": "refunded"}

@@ -1,4 +1,4 @@
-"""A support and research assistant. Muster keeps its chats, files, jobs and timers."""
+"""A support and research assistant. Muster stores its chats, files, jobs and timers."""
 
 import os
 from dataclasses import dataclass
@@ -17,7 +17,7 @@ import shop
 from muster_agents import Fatal, StoredFile, Task, Worker
 from muster_agents.pydantic_ai import ModelUsage, run
 
-# Muster retries a failed request, and keeps to the provider's rate while it does.
+# Muster retries failed requests itself, within the provider's rate limit.
 provider = OpenAIProvider(openai_client=AsyncOpenAI(max_retries=0))
 model = OpenAIChatModel(os.environ["MODEL"], provider=provider, settings={"max_tokens": 2000})
 assistant = Agent(model, deps_type=Task)
@@ -33,7 +33,7 @@ def cost(_model: str | None, usage: ModelUsage) -> float:
 
 @worker.task("assistant", slots=50)
 async def chat(task: Task) -> str:
-    # A reminder or a job's report is no wish of the user, so the model may only talk about it.
+    # Reminders and job reports do not come from the user, so the model must not act on them.
     toolsets = [] if task.is_instruction else [actions]
     return await run(task, assistant, toolsets=toolsets, capabilities=[ProcessHistory(summarise)], cost=cost)
 

@@ -3,12 +3,13 @@
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
-import { cp, readFile } from "node:fs/promises";
+import { cp, mkdir, readFile } from "node:fs/promises";
 import http from "node:http";
 import path from "node:path";
 import { text } from "node:stream/consumers";
 import { after, before, describe, test } from "node:test";
 import { promisify } from "node:util";
+import axe from "axe-core/axe.min.js";
 import { listen } from "../doors/lib/http.mjs";
 import { pytest } from "../frameworks/lib/pytest.mjs";
 import { FRAMEWORK_ENV } from "../frameworks/lib/python-env.mjs";
@@ -26,14 +27,14 @@ const PATIENCE_MS = 90_000;
 test("the worker has at most 200 lines, and its tests pass", async (t) => {
   const sources = await Promise.all(["worker.py", "shop.py"].map((name) => readFile(file(name), "utf8")));
   assert.ok(sources.join("").trimEnd().split("\n").length <= 200);
-  assert.equal(await pytest(t, ["examples/assistant"]), 10);
+  assert.equal(await pytest(t, ["examples/assistant"]), 11);
 });
 
-test("one command runs it, and leaves no process", async (t) => {
-  const project = await Project.empty(t);
+/** Starts the example with its `run` script, and checks that the page and the worker respond. */
+async function assertRuns(project, script) {
   const [PORT, NODE_PORT, STAND_INS_PORT] = [await freePort(), await freePort(), await freePort()];
   const env = { PORT, NODE_PORT, STAND_INS_PORT, PYTHON, MUSTER_BIN: binary(), DATA: project.home.folder };
-  const all = project.start([file("run")], { ...FRAMEWORK_ENV, ...env });
+  const all = project.start([script], { ...FRAMEWORK_ENV, ...env });
   try {
     await Promise.all([all.says(/Open http/), all.says(/Serving assistant/)]);
     assert.match(await (await fetch(`http://127.0.0.1:${PORT}/page.js`)).text(), /Cost by organisation/);
@@ -43,6 +44,20 @@ test("one command runs it, and leaves no process", async (t) => {
     // This waits for its programs too, since they share its output.
     await all.kill("SIGTERM");
   }
+}
+
+test("one command runs it, and leaves no process", async (t) => assertRuns(await Project.empty(t), file("run")));
+
+test("a copy outside the repository reports a missing package, and runs with the packed npm library", async (t) => {
+  const project = await Project.empty(t);
+  const [copy, script, vendor] = ["", "run", "vendor"].map((name) => project.home.file(`my assistant/${name}`));
+  const filter = (source) => !/^(node_modules|\.venv|\.muster|\.env|page\.js)$/.test(path.basename(source));
+  await cp(EXAMPLE, copy, { recursive: true, filter });
+  const env = { PATH: process.env.PATH, MUSTER_BIN: binary() };
+  await assert.rejects(run(script, { env }), /needs the package vendor\/muster_agents-\*\.whl/);
+  await mkdir(vendor);
+  await run("npm", ["pack", "--ignore-scripts", "--pack-destination", vendor], { cwd: inRepository("sdk/typescript") });
+  await assertRuns(project, script);
 });
 
 /** Stands between the workers and the stand-ins, so that a fault can hit the middle of an answer or a payment. */
@@ -107,6 +122,13 @@ describe("in a browser, while workers and the node are killed", () => {
     await supervisor.says(/Serving/);
   }
 
+  const press = (name) => page.getByRole("button", { name }).click();
+
+  async function attach(name, buffer) {
+    const [chooser] = await Promise.all([page.waitForEvent("filechooser"), press("Attach files")]);
+    await chooser.setFiles({ name, mimeType: "text/plain", buffer });
+  }
+
   async function send(message) {
     expected.push(message);
     await page.getByLabel("Message").fill(message);
@@ -156,6 +178,8 @@ describe("in a browser, while workers and the node are killed", () => {
         .observe(document, { subtree: true, childList: true, characterData: true })`);
     [page, staff] = [await context.newPage(), await context.newPage()];
     await Promise.all([page.goto(site), staff.goto(`${site}/?staff`)]);
+    await page.getByText("How can I help?").waitFor();
+    await picture(page, "welcome");
     help = /HELP = """(.*?)"""/s.exec(await readFile(file("stand_ins/script.py"), "utf8"))[1].replace("\\\n", "");
   });
 
@@ -179,9 +203,12 @@ describe("in a browser, while workers and the node are killed", () => {
 
   test("a file goes in, and another comes out", async () => {
     const buffer = Buffer.from("Grüner Tee\nSchwarzer Tee");
-    await page.getByLabel("Attachments").setInputFiles({ name: "Liste für März.txt", mimeType: "text/plain", buffer });
+    await attach("Liste für März.txt", buffer);
+    await attach("mistake.txt", buffer);
+    await press("Remove mistake.txt");
     await send("Count these");
     await gets("I have counted its words for you.");
+    assert.equal(await page.getByText("mistake.txt").count(), 0);
     assert.equal(await download(page.getByText("Liste für März.txt")), `${buffer}`);
     assert.match(await download(page.getByText("count.txt")), /^\d+ words\n$/);
   });
@@ -189,7 +216,7 @@ describe("in a browser, while workers and the node are killed", () => {
   test("a refund waits for staff through a deploy, and is paid once though its worker dies while paying", async () => {
     await send("Refund my teapot");
     await gets("I have asked our staff, and will tell you what they decide.");
-    await job("Refund").getByText("This waits for our staff.").waitFor();
+    await job("Refund").getByText("Waiting for staff approval.").waitFor();
     await staff.getByText("Refund 24 EUR for order 1001 (teapot)?").waitFor();
     await picture(staff, "staff");
 
@@ -212,7 +239,7 @@ describe("in a browser, while workers and the node are killed", () => {
 
   test("an order is shipped for a payment that was made while the node was down", async () => {
     await send("Buy a kettle");
-    await gets("Your order waits for your payment.");
+    await gets("We will ship your order when we receive your payment.");
     const [payment] = await Promise.all([context.waitForEvent("page"), job("Order").getByText("Pay 24 EUR").click()]);
     await server.kill();
     await payment.getByRole("button", { name: "Pay 24 EUR" }).click();
@@ -223,7 +250,7 @@ describe("in a browser, while workers and the node are killed", () => {
 
   test("research runs three sub-agents at a time beside the chat, asks for budget, and outlives one failure", async () => {
     await send("Research green tea");
-    await gets("I have begun. We can go on chatting meanwhile.");
+    await gets("I have started the research. We can keep chatting while it runs.");
     await send("What did I say first?");
     await gets("You said: Hello <b>there</b>");
     await job("Research").getByText("This has cost 0.25 EUR. Spend 0.25 more?").waitFor();
@@ -284,7 +311,8 @@ describe("in a browser, while workers and the node are killed", () => {
   });
 
   test("another organisation sees none of it, and has its own cost", async () => {
-    await page.getByRole("link", { name: "globex-1" }).click();
+    await page.getByLabel("User").selectOption("globex-1");
+    await page.waitForURL(/globex-1/);
     await page.locator("main[aria-busy=false]").waitFor();
     expected.length = 0;
     await send("What did I say first?");
@@ -294,5 +322,40 @@ describe("in a browser, while workers and the node are killed", () => {
       .getByRole("row", { name: /acme \d+ \d\.\d\d$/ })
       .first()
       .waitFor();
+  });
+
+  test("on a phone, every suggestion works, a file can be sent alone, and nothing overflows", async () => {
+    const assertFits = async (tab, name) => {
+      await picture(tab, `phone-${name}`);
+      const widths = await tab.locator("html, main, .scroll").evaluateAll((all) => all.map((it) => it.scrollWidth));
+      assert.equal(Math.max(...widths), 390, name);
+    };
+    for (const tab of [page, staff]) await tab.setViewportSize({ width: 390, height: 780 });
+    await attach(`${"long".repeat(30)}.txt`, Buffer.from("green\ntea"));
+    await assertFits(page, "attachment");
+    await press("Send");
+    await page.getByText("count.txt").waitFor();
+    const outcomes = {
+      Refund: "Waiting for staff approval.",
+      Buy: "Pay 24 EUR",
+      Remind: "I will remind you.",
+      Research: "sub-agents done",
+    };
+    for (const [suggestion, outcome] of Object.entries(outcomes)) {
+      await press("Chats");
+      await assertFits(page, "chats");
+      await press("New chat");
+      await page.getByText("How can I help?").waitFor();
+      await assertFits(page, "welcome");
+      await press(new RegExp(`^${suggestion}`));
+      await page.getByText(outcome).waitFor();
+      await assertFits(page, suggestion.toLowerCase());
+    }
+    await press("Cancel");
+    await job("Research").getByText("Cancelled", { exact: true }).waitFor();
+    await staff.getByRole("button", { name: "Approve" }).waitFor();
+    await assertFits(staff, "staff");
+    await page.evaluate(axe.source);
+    assert.deepEqual(await page.evaluate("axe.run().then(({ violations }) => violations.map(({ id }) => id))"), []);
   });
 });

@@ -4,10 +4,12 @@ import { useChat } from "@ai-sdk/react";
 import { getToolName, isToolUIPart, type UIMessage } from "ai";
 import { chatOptions, useLiveChat, type UserClient } from "muster-agents/react";
 import type { ReactNode } from "react";
+import { Composer } from "./composer.tsx";
 import { FileLink } from "./file.tsx";
 import { Job } from "./job.tsx";
+import { Welcome } from "./welcome.tsx";
 
-/** By the tools that start them. */
+/** The title of each background job, keyed by the tool that starts the job. */
 const JOB_TITLES: Record<string, string> = {
   request_refund: "Refund",
   place_order: "Order",
@@ -24,15 +26,14 @@ function Part({ client, part }: { client: UserClient; part: UIMessage["parts"][n
 
 export function Chat({ client, id }: { client: UserClient; id: string }): ReactNode {
   const chat = useLiveChat(client, useChat({ ...chatOptions(client, { target: "assistant", id }), throttle: 30 }));
-  const send = (form: FormData): void => {
-    // A file input without a choice gives one file without a name.
-    const files = (form.getAll("files") as File[]).filter(({ name }) => name);
-    void chat.sendMessage({ text: String(form.get("text")), files });
-  };
+  const send = (text: string, files: File[] = []): void => void chat.sendMessage(text ? { text, files } : { files });
+  const isBusy = chat.isUploading || chat.status === "submitted" || chat.status === "streaming";
+  const isEmpty = !chat.isLoading && chat.messages.length === 0;
   return (
     <main aria-busy={chat.isLoading}>
       <div className="scroll">
-        <div>
+        {isEmpty && <Welcome send={send} />}
+        <div hidden={isEmpty}>
           {chat.messages.map((message) => (
             <article key={message.id} className={message.role}>
               {message.parts.map((part, index) => (
@@ -44,14 +45,7 @@ export function Chat({ client, id }: { client: UserClient; id: string }): ReactN
       </div>
       {chat.isUploading && <p role="status">Uploading…</p>}
       {chat.error && <p role="alert">{chat.isReconnecting ? "Reconnecting…" : chat.error.message}</p>}
-      <form action={send}>
-        <input name="text" aria-label="Message" placeholder="Ask for help" autoComplete="off" required autoFocus />
-        <input name="files" type="file" aria-label="Attachments" multiple />
-        <button className="main">Send</button>
-        <button type="button" onClick={chat.stop}>
-          Stop
-        </button>
-      </form>
+      <Composer key={id} send={send} stop={isBusy ? chat.stop : undefined} />
     </main>
   );
 }

@@ -1,4 +1,4 @@
-// A task that goes on in the background: its progress, its questions and what it has produced.
+// The card of a background job, which shows the job's progress, questions and result.
 
 import { type ChildProgress, type Part, type TaskStatus, type UserClient, useTask } from "muster-agents/react";
 import type { ReactNode } from "react";
@@ -6,11 +6,11 @@ import { report } from "./backend.ts";
 import { FileLink } from "./file.tsx";
 
 const STATES: Record<TaskStatus, string> = {
-  pending: "waiting",
-  in_progress: "under way",
-  completed: "done",
-  failed: "failed",
-  cancelled: "cancelled",
+  pending: "Queued",
+  in_progress: "In progress",
+  completed: "Done",
+  failed: "Failed",
+  cancelled: "Cancelled",
 };
 
 function SubAgents({ tasks }: { tasks: ChildProgress[] }): ReactNode {
@@ -28,7 +28,7 @@ function PaymentLink({ part }: { part: Part }): ReactNode {
   if (part.type !== "data" || part.name !== "payment") return null;
   const { url, euros } = part.data as { url: string; euros: number };
   return (
-    <a href={url} target="_blank">
+    <a className="button main" href={url} target="_blank">
       Pay {euros} EUR
     </a>
   );
@@ -36,28 +36,38 @@ function PaymentLink({ part }: { part: Part }): ReactNode {
 
 export function Job({ client, id, title }: { client: UserClient; id: string; title: string }): ReactNode {
   const { task, error, answer, cancel } = useTask(client, id);
-  if (!task) return <section className="job">{error?.message ?? title}</section>;
+  if (!task) return <section className="card job">{error?.message ?? title}</section>;
   const isOpen = task.status === "in_progress";
   const reply = (question: string, value: boolean) => () => void answer(question, value).catch(report);
   return (
-    <section className="job" aria-label={title}>
-      <div>
-        <b>{title}</b>: {STATES[task.status]}{" "}
-        {task.children.length > 0 && isOpen && <button onClick={() => void cancel().catch(report)}>Cancel</button>}
+    <section className="card job" aria-label={title}>
+      <div className="row">
+        <b>{title}</b>
+        {task.children.length > 0 && isOpen && (
+          <button className="plain" onClick={() => void cancel().catch(report)}>
+            Cancel
+          </button>
+        )}
+        <span className={`status ${task.status}`}>{STATES[task.status]}</span>
       </div>
       {task.children.length > 0 && <SubAgents tasks={task.children} />}
       {isOpen && task.parts.map((part, index) => <PaymentLink key={index} part={part} />)}
       {task.result?.type === "file" && <FileLink client={client} url={task.result.url} name={task.result.name} />}
       {task.questions.map(({ id, prompt, to, extra }) => (
-        <div key={id}>
+        <div key={id} className="row question">
           {to === "owner" ? (
-            "This waits for our staff."
+            "Waiting for staff approval."
           ) : (
             <>
-              {extra?.budget
-                ? `This has cost ${extra.budget.total.cost} EUR. Spend ${extra.budget.more.cost} more?`
-                : prompt}{" "}
-              <button onClick={reply(id, true)}>Yes</button> <button onClick={reply(id, false)}>No</button>
+              <span>
+                {extra?.budget
+                  ? `This has cost ${extra.budget.total.cost} EUR. Spend ${extra.budget.more.cost} more?`
+                  : prompt}
+              </span>
+              <button className="main" onClick={reply(id, true)}>
+                Yes
+              </button>
+              <button onClick={reply(id, false)}>No</button>
             </>
           )}
         </div>

@@ -1,4 +1,4 @@
-// The questions that wait for staff, and what each organisation has cost.
+// The staff page, which shows pending approvals and the cost of each organisation.
 
 import { type ReactNode, useEffect, useState } from "react";
 import { fromBackend, report } from "./backend.ts";
@@ -26,10 +26,15 @@ export function Staff(): ReactNode {
     <main className="staff">
       {error && <p role="alert">{error.message}</p>}
       <h2>Approvals</h2>
-      {overview.questions.length === 0 && "Nothing waits for you."}
+      {overview.questions.length === 0 && <div className="card">No requests are waiting for approval.</div>}
       {overview.questions.map(({ task_id, id, external_client, prompt }) => (
-        <div key={`${task_id} ${id}`}>
-          <b>{external_client}</b>: {prompt} <button onClick={decide(task_id, id, true)}>Approve</button>{" "}
+        <div key={`${task_id} ${id}`} className="card row question">
+          <span>
+            <b>{external_client}</b>: {prompt}
+          </span>
+          <button className="main" onClick={decide(task_id, id, true)}>
+            Approve
+          </button>
           <button onClick={decide(task_id, id, false)}>Deny</button>
         </div>
       ))}
@@ -40,7 +45,7 @@ export function Staff(): ReactNode {
             <th>Day</th>
             <th>Organisation</th>
             <th>Requests</th>
-            <th>Cost</th>
+            <th>Cost (EUR)</th>
           </tr>
         </thead>
         <tbody>

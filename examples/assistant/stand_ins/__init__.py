@@ -1,4 +1,4 @@
-"""What lies outside of the product: a model, and a shop with its payments."""
+"""Mocks of the external services: a model, and a shop with its payments."""
 
 from starlette.applications import Starlette
 from starlette.routing import Mount

@@ -18,8 +18,8 @@ PLACES = ["China", "Japan", "India", "Kenya", "Atlantis"]
 REFUSED = "price in Atlantis"
 AFTER_TOOL = {
     "request_refund": "I have asked our staff, and will tell you what they decide.",
-    "place_order": "Your order waits for your payment.",
-    "start_research": "I have begun. We can go on chatting meanwhile.",
+    "place_order": "We will ship your order when we receive your payment.",
+    "start_research": "I have started the research. We can keep chatting while it runs.",
     "remind": "I will remind you.",
     "write_file": "I have counted its words for you.",
 }
@@ -60,7 +60,8 @@ def _after_orders(said: str, result: str) -> str | Call:
     orders = json.loads(result)
     if said == prompts.DIGEST:
         return "Good morning! " + " ".join(f"Your {order['item']} is {order['state']}." for order in orders)
-    shipped = [order["id"] for order in orders if order["state"] == "shipped"]
+    mentioned = [order for order in orders if order["item"].lower() in said.lower()]
+    shipped = [order["id"] for order in mentioned or orders if order["state"] == "shipped"]
     return Call("request_refund", {"order_id": shipped[0]}) if shipped else "There is nothing to refund."
 
 

@@ -72,7 +72,9 @@ async def list_orders(request: Request) -> Response:
     customer = request.query_params["customer"]
     own = [order for order in orders.values() if order.customer == customer]
     # Everybody has bought a teapot, so that there is something to refund.
-    return JSONResponse([order.shown(request) for order in own or [add(customer, "teapot", "shipped")]])
+    if not any(order.item == "teapot" for order in own):
+        own.append(add(customer, "teapot", "shipped"))
+    return JSONResponse([order.shown(request) for order in own])
 
 
 async def create(request: Request) -> Response:
@@ -90,13 +92,24 @@ async def change(request: Request) -> Response:
     return JSONResponse(order_of_key[key].shown(request))
 
 
+def page(title: str, body: str) -> str:
+    return f"""<!doctype html>
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<title>Mock payment</title>
+<style>
+  body {{ margin: 20vh 1rem; font: 16px system-ui, sans-serif; text-align: center }}
+  button {{ padding: 1em 2em; border: 0; border-radius: 8px; background: #1f6f5c; color: white }}
+</style>
+<h1>{html.escape(title)}</h1>{body}"""
+
+
 async def pay(request: Request) -> Response:
     order = order_of(request)
     if request.method == "GET":
-        title = f"<h1>{html.escape(order.item)}</h1>"
-        return HTMLResponse(f'{title}<form method="post"><button>Pay {order.euros} EUR</button></form>')
+        form = f'<form method="post"><button>Pay {order.euros} EUR</button></form>'
+        return HTMLResponse(page(f"Your {order.item}", f"<p>This mock payment costs nothing.</p>{form}"))
     move(order, "paid")
-    return HTMLResponse("<h1>Paid</h1>You can close this tab.", background=BackgroundTask(notify, order))
+    return HTMLResponse(page("Paid", "You can close this tab."), background=BackgroundTask(notify, order))
 
 
 async def notify(order: Order) -> None:
