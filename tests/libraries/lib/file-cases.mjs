@@ -63,7 +63,7 @@ export const FILE_CASES = {
     assert.deepEqual(given.slice(0, 2), [stored, { ...files[1], name: "" }]);
     assert.equal(given[2].url, `muster:file:${given[2].id}`);
     assert.deepEqual(texts, ["a,b", "small", long]);
-    assert.match(refusal, /Muster does not fetch links/);
+    assert.match(refusal, /Muster fetches no links/);
     assert.equal(await (await fetch(address)).text(), "a,b");
     assert.equal(handedOn, "handed on in attempt 1");
     const { id, ...part } = report;

@@ -87,10 +87,8 @@ fn stored_id(file: &File) -> Result<&str> {
         let link = &file.url[..file.url.floor_char_boundary(200)];
         Error::coded(
             "foreign_file",
-            format!(
-                "{link:?} is not a file stored in Muster. Muster does not fetch links, so download \
-                 external URLs with an HTTP client"
-            ),
+            // A replay builds this text again, so rewording it could make a parked task diverge.
+            format!("{link:?} is no file that Muster stores, and Muster fetches no links"),
         )
     })
 }

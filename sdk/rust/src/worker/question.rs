@@ -108,8 +108,9 @@ impl<T: DeserializeOwned> Question<T> {
         if let Some(error) = answer.get("error") {
             return Err(Error::fatal(about(&format!("was answered with an error: {}", as_text(error)))));
         }
+        // A replay builds this text again, so rewording it could make a parked task diverge.
         T::deserialize(&answer["value"])
-            .map_err(|error| Error::fatal(about(&format!("received an answer of the wrong type: {error}"))))
+            .map_err(|error| Error::fatal(about(&format!("got an unfit answer: {error}"))))
     }
 
     async fn ask(&mut self, operation: &Operation, name: &str) -> Result {

@@ -99,9 +99,9 @@ pub(super) async fn sleep(attempt: &Arc<Attempt>, duration: Duration) -> Result 
         let until = timer_start(attempt, &operation.key).saturating_add(ms);
         // In a race a sleep is a timeout, which need not end.
         if !make_time(attempt, ms).await? && !is_in_race(&operation) {
+            // A replay builds this text again, so rewording it could make a parked task diverge.
             return Err(Error::fatal(format!(
-                "a sleep of {ms} ms would end after the deadline of the task: shorten the sleep, or \
-                 submit the task with a larger deadline_ms"
+                "a sleep of {ms} ms would end after the deadline that the task's caller has set"
             )));
         }
         operation.commit_wait(None, |record| record.state.until = until).await?;

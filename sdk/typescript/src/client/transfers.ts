@@ -147,9 +147,6 @@ function storedId(file: FileLike): string {
   const id = idOf(file);
   if (id) return id;
   const link = JSON.stringify(urlOf(file).slice(0, 200));
-  throw new InvalidRequest(
-    `${link} is not a file stored in Muster. Muster does not fetch links, so download external URLs with an HTTP ` +
-      "client",
-    "foreign_file",
-  );
+  // A replay builds this text again, so rewording it could make a parked task diverge.
+  throw new InvalidRequest(`${link} is no file that Muster stores, and Muster fetches no links`, "foreign_file");
 }

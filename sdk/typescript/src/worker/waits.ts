@@ -67,10 +67,8 @@ export function sleep(attempt: Attempt, given: number): Promise<void> {
         until = timerStart(attempt, scope) + ms;
         // In a race a sleep is a timeout, which need not end.
         if (!(await makeTime(attempt, ms)) && !scope.path.some(({ operation }) => operation.kind === "race"))
-          throw new Fatal(
-            `a sleep of ${ms} ms would end after the deadline of the task: shorten the sleep, or submit the task ` +
-              "with a larger deadline_ms",
-          );
+          // A replay builds this text again, so rewording it could make a parked task diverge.
+          throw new Fatal(`a sleep of ${ms} ms would end after the deadline that the task's caller has set`);
         await attempt.begin(scope, { state: { until } });
       } else if (record) {
         await makeTimeAgain(attempt, record);

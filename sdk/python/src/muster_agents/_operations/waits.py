@@ -72,10 +72,8 @@ async def sleep(attempt: Attempt, duration: Duration) -> None:
             if not await make_time(attempt, ms) and all(
                 outer.operation.kind != "race" for outer in scope.path
             ):
-                raise Fatal(
-                    f"a sleep of {ms} ms would end after the deadline of the task: shorten the sleep, or "
-                    "submit the task with a larger deadline_ms"
-                )
+                # A replay builds this text again, so rewording it could make a parked task diverge.
+                raise Fatal(f"a sleep of {ms} ms would end after the deadline that the task's caller has set")
             await attempt.begin(scope, {"state": {"until": until}})
         await wait_until(attempt, scope, Wait(until=until))
         await order_timer(attempt, scope, until)

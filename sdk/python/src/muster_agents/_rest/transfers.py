@@ -92,8 +92,6 @@ class Transfers:
 def _stored_id(file: FileLike) -> str:
     if id := id_of(file):
         return id
-    message = (
-        f"{url_of(file)[:200]!r} is not a file stored in Muster. Muster does not fetch links, so download "
-        "external URLs with an HTTP client"
-    )
+    # A replay builds this text again, so rewording it could make a parked task diverge.
+    message = f"{url_of(file)[:200]!r} is no file that Muster stores, and Muster fetches no links"
     raise InvalidRequest(message, "foreign_file")
