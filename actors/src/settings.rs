@@ -41,11 +41,13 @@ impl Default for LedgerSettings {
 #[serde(default, deny_unknown_fields)]
 pub struct TaskSettings {
     /// Whether to reject a task with `capability_mismatch` if its provider does not list the requested capability.
-    /// Handoffs are always checked.
+    /// A task that is offered in a `task_handoff` message is always checked, regardless of this setting.
     pub verify_capabilities: bool,
-    /// The default deadline for a task or hiring that specifies a provider but no `deadline_ms`. Use 0 for no deadline.
+    /// The default deadline for a task that is sent to a specific agent, including a request to hire that agent. The
+    /// default applies if the request has no `deadline_ms`. Use 0 for no deadline.
     pub deadline_default_ms: u64,
-    /// Whether a task for another owner's agent must put at least that agent's `base_price` in escrow.
+    /// Whether a client must put at least the provider's `base_price` in escrow to submit a task. This applies only if
+    /// the client and the provider have different owners.
     pub require_base_price: bool,
     /// How long a task is stored after it ends, where 0 means forever. A turn is stored for as long as its conversation
     /// exists. A child task is not deleted while its parent is open.
@@ -68,11 +70,11 @@ pub struct QueueSettings {
     /// How long a disconnected worker has to reconnect before its tasks return to the queue. The worker can reconnect to
     /// any node.
     pub grace_ms: u32,
-    /// The maximum number of open queued tasks per owner. The same limit applies to each app's queued messages for
-    /// consumer groups. Further tasks and messages are rejected.
+    /// The maximum number of open queued tasks per owner. This also limits how many realtime channel messages each app
+    /// can have queued for groups of subscribers. Further tasks and messages are rejected.
     pub open_per_owner_max: u64,
     /// The maximum number of tasks that one agent can have claimed at once. At the limit, the agent receives no new
-    /// tasks. Each node counts the claims on its own sockets separately.
+    /// tasks. In a cluster, each node applies the limit separately to the workers that are connected to it.
     pub claims_per_agent_max: usize,
     /// The maximum number of REST or MCP claim requests that can wait for a task, per credential and node. Further
     /// requests receive status 429.
@@ -116,8 +118,8 @@ pub struct StreamSettings {
     /// How long a finished stream stays in memory for readers that join late.
     pub finished_replay_ms: u64,
     /// How long a stream stays in memory while it has no readers or writers. If the number of streams in memory exceeds
-    /// half of `limits.streams_live_max`, unused streams are unloaded after a quarter of this time. This includes
-    /// finished streams.
+    /// half of `limits.streams_live_max`, unused streams are unloaded after a quarter of this time. Finished streams
+    /// are then also unloaded early.
     pub idle_unload_ms: u64,
     /// How long a task's streamed chunks are stored after the task ends.
     pub retention_ms: u64,

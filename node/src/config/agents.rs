@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AgentsConfig {
-    /// Which agents can connect as hosts from other machines. Use `owned` for only the agents that belong to a user, or
-    /// `everybody` for all agents. If registration is open, `everybody` lets anyone claim class names and serve HTTP
-    /// responses from this node's address.
+    /// Which agents can connect from another machine as a host, which is a process that runs the code of hosted agents.
+    /// Use `owned` for only the agents that belong to a user, or `everybody` for all agents. If registration is open,
+    /// `everybody` lets anyone claim class names and serve HTTP responses from this node's address.
     pub hosts: WhoHosts,
 }
 

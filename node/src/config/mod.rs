@@ -85,8 +85,8 @@ pub struct Config {
     /// Limits protect the node from overload. Some limits are divided among tenants, so that one tenant cannot use the
     /// whole capacity. A tenant is usually one user, together with the user's agents and apps. An ownerless agent is an
     /// agent that does not belong to a user. Limits that start with `owned_` apply to users and their agents. If you
-    /// change a limit such as `chunks_per_stream` and leave its `owned_` variant at the default, both limits use your
-    /// value.
+    /// leave an `owned_` limit at its default, it follows your changes to the limit without that prefix. For example,
+    /// changing only `chunks_per_stream` also changes `owned_chunks_per_stream`.
     pub limits: Limits,
 }
 
@@ -163,7 +163,7 @@ pub struct HttpConfig {
     /// from these networks.
     pub trusted_proxies: Vec<String>,
     /// The public URL of Muster, such as `https://muster.example`. Callback URLs and signed file URLs start with this
-    /// URL. By default, they start with the address that the caller connected to.
+    /// URL. If this is not set, those URLs start with the address that the caller connected to.
     pub public_url: Option<String>,
     /// A separate address and port for `/metrics`. If this is set, the main address does not serve metrics.
     pub metrics_listen: Option<String>,
@@ -281,8 +281,8 @@ pub struct DrillsConfig {
 pub struct ProtocolConfig {
     /// The deprecated protocol versions and their deprecation dates, such as `{"1.0.0" = "2026-01-01T00:00:00Z"}`. Agents
     /// that use a deprecated version receive warnings for 180 days. After that period, the node rejects the version,
-    /// unless it belongs to one of the two newest major versions. You can also list a version that is older than all
-    /// supported versions. Agents with that version can use core messaging until the period ends.
+    /// unless it belongs to one of the two newest major versions. You can also list a version that is too old for the
+    /// node to support. During the 180 days, agents with that old version can then use basic messaging only.
     pub deprecated: BTreeMap<Version, Timestamp>,
 }
 

@@ -28,7 +28,7 @@ pub struct Limits {
     pub task_metadata_bytes_max: usize,
     /// The maximum size of a task's error, as JSON. In a larger error, long strings are truncated in the middle.
     pub task_error_bytes_max: usize,
-    /// The maximum size of a task's checkpoint, as JSON.
+    /// The maximum size of a checkpoint, which is a JSON document in which a worker saves a task's progress.
     pub task_checkpoint_bytes_max: usize,
     /// The maximum size of one step's result, as JSON.
     pub step_result_bytes_max: usize,
@@ -40,9 +40,10 @@ pub struct Limits {
     pub log_lines_per_task_max: usize,
     /// The maximum length of a task's progress message.
     pub progress_message_chars_max: usize,
-    /// The maximum length of a message sent to a task or a hiring, such as a steering message.
+    /// The maximum length of a message sent to a task, such as a steering message. The limit also applies to a hiring,
+    /// which is a request that a specific agent run a task at that agent's price.
     pub note_chars_max: usize,
-    /// The maximum number of messages sent to one task or hiring.
+    /// The maximum number of messages, such as steering messages, that can be sent to one task or hiring request.
     pub notes_per_task_max: usize,
     /// How long a task's provider can be offline before the client and readers are told that the task has stalled.
     pub provider_absent_ms: u64,
@@ -54,13 +55,15 @@ pub struct Limits {
     pub task_depth_max: usize,
     /// The maximum number of questions that a worker can ask in one request.
     pub questions_per_wait_max: usize,
-    /// The maximum number of open questions per task is this value multiplied by `questions_per_wait_max`.
+    /// Limits how many unanswered questions a task and its descendants can have. To get the maximum number of
+    /// questions, multiply this value by `questions_per_wait_max`.
     pub waits_per_task_max: usize,
     /// The maximum total size of the open questions of a task and its descendants, as JSON.
     pub open_questions_bytes_max: usize,
-    /// The maximum size of an event's body. For a callback, the size includes the HTTP headers.
+    /// The maximum size of an event's body. If the event arrives at a callback URL, its HTTP headers also count.
     pub task_event_bytes_max: usize,
-    /// The maximum number of events per task. For a retry, the events of the original tasks also count.
+    /// The maximum number of events per task. A retry inherits the events of the task that it continues, and the
+    /// inherited events count towards this limit.
     pub events_per_task_max: usize,
     /// The maximum number of callback URLs per task.
     pub callbacks_per_task_max: usize,
@@ -70,19 +73,22 @@ pub struct Limits {
     pub open_turns_max: usize,
     /// The maximum number of turns per conversation, including finished turns.
     pub turns_per_conversation_max: usize,
-    /// The maximum number of conversations per end user, or per other external client of an agent.
+    /// The maximum number of conversations per end user. Each `external_client` name that an agent sends counts as one
+    /// end user.
     pub conversations_per_end_user_max: usize,
-    /// The maximum number of conversations per agent, including the conversations of its external clients.
+    /// The maximum number of conversations per agent, including the conversations of the agent's end users.
     pub conversations_per_agent_max: usize,
     /// The maximum total size of the text and other parts that workers write in one turn.
     pub turn_output_bytes_max: usize,
-    /// The maximum size of a state that a turn saves, as JSON. This also limits the request that saves the state.
+    /// The maximum size of the state that a handler saves for the later turns of a conversation, as JSON. The request
+    /// that saves the state has the same size limit.
     pub turn_state_bytes_max: usize,
     /// The maximum size of a page of conversation history. A page always contains at least one turn.
     pub history_page_bytes_max: usize,
-    /// The maximum number of schedules per end user, or per other external client of an agent.
+    /// The maximum number of schedules per end user. Each `external_client` name that an agent sends counts as one end
+    /// user.
     pub schedules_per_end_user_max: usize,
-    /// The maximum number of schedules per agent, including the schedules of its external clients.
+    /// The maximum number of schedules per agent, including the schedules of the agent's end users.
     pub schedules_per_agent_max: usize,
     /// The maximum size of the task definition in a schedule, as JSON.
     pub schedule_task_bytes_max: usize,
@@ -97,7 +103,8 @@ pub struct Limits {
     /// The storage quota of each user, including the user's agents and apps. When the quota is reached, new work is
     /// rejected. Use 0 for no quota.
     pub stored_bytes_per_owner_max: u64,
-    /// The storage quota that all ownerless agents and anonymous hosted instances share. Use 0 for no quota.
+    /// One storage quota that is shared by all agents without an owner. Instances of hosted agents also use this quota
+    /// if an anonymous client created them. Use 0 for no quota.
     pub stored_bytes_ownerless_max: u64,
 
     // Group: Streams and chunks
@@ -123,27 +130,32 @@ pub struct Limits {
     pub stream_memory_bytes_max: usize,
     /// The maximum size of one batch of chunks that a reader fetches from a stream's log.
     pub stream_read_bytes_max: usize,
-    /// If a reader's send queue exceeds this size, live delivery pauses and the reader catches up from the log.
+    /// How much unsent data can be queued for a slow reader. Above this size, the node stops pushing new chunks to that
+    /// reader. The reader then catches up at its own pace from the stream's saved chunks.
     pub reader_lag_bytes_max: usize,
     /// If a reader's socket accepts no data for this long, its subscription is closed with `phx_error`.
     pub reader_stall_timeout_ms: u64,
     /// The maximum decoded size of one chunk on a task's WebSocket channel.
     pub task_channel_chunk_bytes_max: usize,
-    /// The maximum decoded size of the data in each direction of a task's channel. More fails with `stream_too_large`.
+    /// The maximum total size, after decoding, of the chunks sent in one direction on a task's WebSocket channel.
+    /// Further chunks are rejected with `stream_too_large`.
     pub task_channel_stream_bytes_max: usize,
-    /// The maximum number of chunks in each direction of a task's channel.
+    /// The maximum number of chunks sent in one direction on a task's WebSocket channel.
     pub task_channel_chunks_max: usize,
-    /// The maximum total size of the task channel chunks that wait to be stored. At the limit, the node pauses reading.
+    /// How much chunk data from the WebSocket channels of tasks can be waiting to be stored. At the limit, the node
+    /// pauses reading from the senders.
     pub task_channel_queue_bytes_max: usize,
 
     // Group: Agents, apps and credentials
-    /// The maximum number of agents that a user can own, or claim in one request.
+    /// The maximum number of agents that a user can own. This also limits how many existing agents a user can take
+    /// ownership of in one request.
     pub agents_per_user_max: usize,
     /// The maximum number of apps per user.
     pub apps_per_user_max: usize,
     /// The maximum number of valid credentials per agent or user.
     pub credentials_per_owner_max: usize,
-    /// The maximum number of event stream tickets per agent or user. The least recently used ticket is evicted first.
+    /// The maximum number of stream tickets per agent or user. A ticket is a credential for reading one stream. At the
+    /// limit, a new ticket replaces the least recently used ticket.
     pub stream_tickets_per_owner_max: usize,
     /// The maximum number of webhooks per agent or user.
     pub webhooks_per_owner_max: usize,
@@ -165,7 +177,8 @@ pub struct Limits {
     pub blocks_per_agent_max: usize,
     /// The maximum number of ids in an agent's `visible_to` or `takes_work_from` list.
     pub audience_agents_max: usize,
-    /// How long hirings and alerts wait for a disconnected agent to reconnect. Use 0 to disable this grace period.
+    /// How long a disconnected agent has to reconnect. During this time, a request to hire the agent waits instead of
+    /// failing, and the disconnection raises no alert. Use 0 to disable this grace period.
     pub agent_return_ms: u64,
 
     // Group: Messages between agents
@@ -193,7 +206,7 @@ pub struct Limits {
     pub message_retry_ms: u64,
     /// How long a message is stored before it expires.
     pub message_retention_ms: u64,
-    /// How long a message's delivery outcome is stored after the message expires.
+    /// After a message expires, how long Muster remembers the message's id and whether it was delivered.
     pub message_ids_kept_ms: u64,
     /// The maximum number of senders and recipients that a node caches.
     pub message_addresses_max: usize,
@@ -210,8 +223,9 @@ pub struct Limits {
     /// The maximum number of negotiations in a node's memory. The same limit applies separately to teams. Loading another
     /// negotiation or team fails with `overloaded`.
     pub sessions_live_max: usize,
-    /// The maximum number of unclosed payment channels opened by one agent. Opening another fails with `limit_reached`.
-    /// Each channel locks separate funds, so an agent needs one channel per counterparty.
+    /// The maximum number of payment channels that one agent has opened and not yet closed. Opening another fails with
+    /// `limit_reached`. A payment channel holds a deposit for many small payments between two agents, so an agent needs
+    /// a separate channel for each agent that it pays this way.
     pub payment_channels_per_agent_max: usize,
     /// The maximum number of payment channels in a node's memory. Loading another fails with `overloaded`.
     pub payment_channels_live_max: usize,
@@ -261,7 +275,7 @@ pub struct Limits {
     /// The maximum number of long-lived HTTP streams per credential of an ownerless agent. Server-sent event streams,
     /// streaming chunk uploads and MCP sessions all count.
     pub streams_per_credential_max: usize,
-    /// Replaces `streams_per_credential_max` for users and their agents.
+    /// The maximum number of long-lived HTTP streams per credential of a user or of a user's agent.
     pub owned_streams_per_credential_max: usize,
 
     // Group: HTTP requests
@@ -269,7 +283,8 @@ pub struct Limits {
     pub requests_per_credential: Rate,
     /// The rate limit for REST and MCP requests, per credential of a user or of a user's agent or app.
     pub owned_requests_per_credential: Rate,
-    /// The maximum number of concurrent REST and MCP requests. A request waits if its tenant's share is in use.
+    /// The maximum number of concurrent REST and MCP requests. Each tenant (a user with its agents and apps) can use
+    /// only part of this number. When a tenant has used its part, the tenant's further requests wait.
     pub http_requests_in_flight_max: usize,
     /// The maximum number of concurrent requests per HTTP/2 connection, including event streams. Clients queue the rest.
     pub http2_requests_max: usize,
@@ -285,18 +300,19 @@ pub struct Limits {
     /// The maximum size of a REST or MCP request body. Larger requests receive status 413. By default, this limit grows
     /// when you raise a payload limit such as `task_document_bytes_max`.
     pub http_body_bytes_max: usize,
-    /// The maximum number of request bodies over 64 KiB that the node reads at once. Smaller bodies also count if one
-    /// connection sends over 384 KiB of them at once. A request waits if its tenant's share is in use.
+    /// The maximum number of request bodies over 64 KiB that the node reads at once. If one connection is sending
+    /// smaller bodies that total over 384 KiB, those bodies also count. Each tenant can use only part of this number,
+    /// and the tenant's further requests wait.
     pub http_large_bodies_max: usize,
     /// The memory available for incoming request bodies and socket messages over 64 KiB. The same amount is available for
-    /// responses over 64 KiB. A request waits if its tenant's share is in use.
+    /// responses over 64 KiB. Each tenant can use only part of this memory, and the tenant's further requests wait.
     pub large_bytes_max: usize,
     /// The maximum nesting depth of JSON from a client.
     pub json_depth_max: usize,
     /// The maximum size of an idempotency key.
     pub idempotency_key_bytes_max: usize,
-    /// The maximum size of a response that is stored for idempotent retries. If the response was larger, a retry fails
-    /// with `answer_not_kept`.
+    /// The maximum size of the response that Muster stores for a request with an idempotency key. A larger response is
+    /// not stored, so repeating the request fails with `answer_not_kept`.
     pub idempotency_answer_bytes_max: usize,
     /// The number of items per page if a list request does not specify a limit.
     pub page_items_default: usize,
@@ -317,18 +333,20 @@ pub struct Limits {
     pub topic_bytes_max: usize,
     /// The maximum size of an event name.
     pub event_bytes_max: usize,
-    /// The maximum size of a `ref` or `join_ref`. It is measured as JSON, or as plain text in a binary message.
+    /// The maximum size of the `ref` or `join_ref` field of a Phoenix message. In a text message, the limit applies to
+    /// the field's JSON encoding. In a binary message, the limit applies to the plain value.
     pub ref_bytes_max: usize,
     /// The rate at which an ownerless agent can send messages on one socket. Excess messages fail with `rate_limited`.
     pub messages_per_socket: Rate,
-    /// Replaces `messages_per_socket` for users and their agents.
+    /// The rate at which a user, or an agent with an owner, can send messages on one socket.
     pub owned_messages_per_socket: Rate,
-    /// The rate limit for one agent's joins and signed events on `/socket`. Payment channel events do not count.
+    /// The rate at which one agent can join topics and send signed events on the WebSocket at `/socket`. Payment
+    /// channel events do not count.
     pub joins_per_agent: Rate,
     /// The maximum number of messages processed at once per socket. At the limit, the node pauses reading the socket.
     pub requests_in_flight_per_socket_max: usize,
-    /// The maximum size of a socket's send queue. If the queue overflows, the socket is closed with code 1013. Messages
-    /// over 512 KiB can use 32 times this size.
+    /// The maximum size of a socket's send queue. If the queue overflows, the socket is closed with code 1013. For
+    /// messages larger than 512 KiB, the queue can grow to 32 times this size.
     pub outbound_queue_bytes_max: usize,
     /// If a client sends nothing for this long, its socket is closed with code 1002. Keep this value several seconds
     /// above a minute, because hidden browser tabs send only one heartbeat a minute.
@@ -348,27 +366,29 @@ pub struct Limits {
     // Group: Hosted agents
     /// The maximum number of hosted agent classes per owner.
     pub hosted_classes_per_owner_max: usize,
-    /// The maximum number of instances per class, counting instances that are awake or have stored data. Connections to
-    /// further instances are closed with code 1013.
+    /// The maximum number of instances (named objects) of one hosted agent class. An instance counts if it is running
+    /// or has stored data. Connections to further instances are closed with code 1013.
     pub hosted_instances_per_class_max: usize,
-    /// The rate at which one IP address can create instances without the owner's credential. Excess requests receive
-    /// status 429.
+    /// The rate at which one IP address can create hosted agent instances without authenticating as the owner of the
+    /// class. Excess requests receive status 429.
     pub hosted_names_per_ip: Rate,
-    /// The maximum number of connections per instance. Further connections are closed with code 1013.
+    /// The maximum number of connections per hosted agent instance. Further connections are closed with code 1013.
     pub hosted_connections_max: usize,
     /// The maximum size of a hosted agent's message, state, result or request body.
     pub hosted_message_bytes_max: usize,
     /// The maximum size of an instance's database. The host process keeps the database in memory.
     pub hosted_database_bytes_max: usize,
-    /// The maximum number of open stubs and proxied sockets per host. Further sockets are closed with code 1013.
+    /// The maximum number of connections that one host process can open to hosted agent instances. Both RPC stubs and
+    /// client sockets that the host forwards count. Further sockets are closed with code 1013.
     pub hosted_tunnels_per_host_max: usize,
-    /// The maximum number of timers and queued items per instance.
+    /// The maximum number of timers and queued items per hosted agent instance.
     pub hosted_timers_max: usize,
-    /// The maximum number of events that one instance handles at once. Further events wait. An event stops counting when
-    /// its response begins to stream. Tasks can use at most half of this limit.
+    /// The maximum number of events, such as messages and HTTP requests, that one hosted agent instance handles at
+    /// once. Further events wait. An event stops counting when its response begins to stream. Tasks can use at most
+    /// half of this limit.
     pub hosted_events_per_instance_max: usize,
-    /// The maximum number of events that one host handles at once. At the limit, an instance receives more events only if
-    /// it is using less than 1% of this number.
+    /// The maximum number of events that one host process handles at once, across all of its instances. At the limit,
+    /// events for busy instances wait. An instance counts as busy if it is handling at least 1% of this number.
     pub hosted_events_per_host_max: usize,
     /// The maximum number of events queued for one instance. At the limit, the node pauses reading the instance's
     /// sockets, and HTTP requests receive status 503.
@@ -378,11 +398,13 @@ pub struct Limits {
     /// The maximum size of the output that is buffered while an instance's changes are being stored. If the buffer
     /// overflows, the instance restarts.
     pub hosted_unstored_bytes_max: usize,
-    /// The maximum number of pending calls to other agents per instance. Calls from outside an instance count per host.
+    /// The maximum number of unfinished calls from one hosted agent instance to other agents. Each host process has a
+    /// separate limit of the same size for calls from code that runs outside any instance.
     pub hosted_calls_max: usize,
-    /// How long a call waits for a host before the call is rejected. Clients time out after 30 seconds.
+    /// If no process is hosting an agent's class, how long a call to that agent waits before it is rejected. Clients
+    /// time out after 30 seconds.
     pub hosted_call_wait_ms: u64,
-    /// How long an HTTP request waits for a host before it receives status 503.
+    /// If no process is hosting an agent's class, how long an HTTP request to that agent waits before failing with 503.
     pub hosted_request_wait_ms: u64,
 
     // Group: Database access and metrics
@@ -397,10 +419,11 @@ pub struct Limits {
     pub store_queue_writes_max: usize,
     /// The maximum number of rows written in one store transaction.
     pub store_batch_rows_max: usize,
-    /// How much chunk data a node collects in memory and in its journal before it compresses each stream's chunks.
+    /// The size limit of the journal, where a node first saves the new chunks of all streams. The node also keeps these
+    /// chunks in memory. At the limit, the node groups the chunks by stream and compresses them.
     pub store_journal_bytes_max: usize,
-    /// The maximum number of analytics entries that wait to be stored. There is one entry per agent, minute and
-    /// capability. Further entries are dropped, and the node counts the drops.
+    /// The maximum number of analytics entries that wait to be stored. Each entry covers one capability of one agent
+    /// for one minute. Further entries are dropped, and the node counts the drops.
     pub analytics_entries_max: usize,
     /// The maximum number of capabilities that have separate gauges in `/metrics`. Use 0 to omit all capability names.
     pub metric_capabilities_max: usize,
@@ -410,7 +433,8 @@ pub struct Limits {
     pub cluster_peers_max: usize,
     /// The maximum number of concurrent handshakes with other nodes. Further connections are closed immediately.
     pub cluster_handshakes_max: usize,
-    /// The maximum total size of the messages queued or in flight to one node. An overflow resets the session.
+    /// The maximum total size of the messages queued or in flight to one node. If the messages exceed this size, the
+    /// session between the two nodes is reset.
     pub cluster_outbox_bytes_max: usize,
     /// The maximum amount of unacknowledged data sent to one node. This limits buffering if that node stalls.
     pub cluster_window_bytes_max: usize,
@@ -423,16 +447,19 @@ pub struct Limits {
     pub presence_entries_per_peer_max: usize,
     /// The approximate maximum size of the presence entries accepted from each other node. Further entries are ignored.
     pub presence_bytes_per_peer_max: usize,
-    /// The size of the presence change log. A node that falls behind this log receives the full presence state.
+    /// The size of the log of recent presence changes. If another node has missed changes that are no longer in the
+    /// log, that node receives the full presence state instead.
     pub presence_history_bytes_max: usize,
     /// The maximum size of one presence message between nodes. A larger entry is not visible on other nodes.
     pub presence_piece_bytes_max: usize,
-    /// The maximum number of messages in one response to another node's presence request. That node then requests more.
+    /// The maximum number of messages in one response to another node's presence request. If the presence data needs
+    /// more messages, the other node sends a further request.
     pub presence_answer_pieces_max: usize,
     /// The maximum size of the queue of incoming presence messages. Further messages are dropped and requested again.
     pub presence_inbox_bytes_max: usize,
-    /// The maximum total size of another node's agent events that are buffered until an earlier presence change arrives.
-    /// Further events are dropped.
+    /// The size of the buffer for events about agents that arrive out of order from another node. An event waits in
+    /// this buffer until the presence change that preceded it arrives. If the buffer is full, further events are
+    /// dropped.
     pub presence_tells_bytes_max: usize,
 }
 

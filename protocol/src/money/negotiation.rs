@@ -35,7 +35,8 @@ use crate::signing::{PublicKey, ServerKey};
 #[serde(default, deny_unknown_fields)]
 pub struct Settings {
     /// Whether the agent that made the latest offer can also accept it. The agreed price is the mean of both agents'
-    /// latest offers, so this lets a buyer force a lower price by accepting its own low offer.
+    /// latest offers, so enabling this setting is risky for sellers. A buyer could force the price down by making a low
+    /// offer and immediately accepting it.
     pub allow_self_accept: bool,
     /// The maximum number of offers per negotiation, including the first offer.
     pub rounds_max: usize,

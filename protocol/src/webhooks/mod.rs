@@ -232,8 +232,8 @@ pub struct WebhookSettings {
     pub disable_after_ms: i64,
     /// How often the node checks for deliveries that are due.
     pub poll_ms: u64,
-    /// The maximum number of concurrent deliveries per node. One tenant can use a quarter of this number across the whole
-    /// cluster. Each webhook receives one delivery at a time.
+    /// The maximum number of concurrent deliveries per node. The concurrent deliveries for one user, counted across the
+    /// whole cluster, are limited to a quarter of this number. Each webhook receives one delivery at a time.
     pub in_flight_max: usize,
 }
 
