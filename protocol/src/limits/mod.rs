@@ -104,7 +104,7 @@ pub struct Limits {
     /// rejected. Use 0 for no quota.
     pub stored_bytes_per_owner_max: u64,
     /// One storage quota that is shared by all agents without an owner. Instances of hosted agents also use this quota
-    /// if an anonymous client created them. Use 0 for no quota.
+    /// if their class requires no credential. Use 0 for no quota.
     pub stored_bytes_ownerless_max: u64,
 
     // Group: Streams and chunks
