@@ -174,7 +174,7 @@ export const STEP_CASES = {
     await project.parked(task);
     assert.ok(Date.parse((await project.record(task)).deadline_at) > Date.now() + days);
     const refused = await project.submit([["sleep", days]], { deadline_ms: 600_000 });
-    assert.match((await failureOf(refused)).message, /after the task's deadline/);
+    assert.match((await failureOf(refused)).message, /after the deadline/);
   },
 
   async "a retry continues at the failed step, with the earlier output and the same idempotency key"(projects) {

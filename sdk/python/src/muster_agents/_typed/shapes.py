@@ -168,7 +168,8 @@ def _tuple(items: list[Shape]) -> Shape:
 
     def read(value: Any, path: FieldPath) -> Any:
         if not isinstance(value, list) or len(value) != count:
-            raise Misfit(path, f"expected an array of {count} items")
+            # A replay builds this text again, so rewording it could make a parked task diverge.
+            raise Misfit(path, f"expected an array of {count}")
         return tuple(item.read(value[at], (*path, at)) for at, item in enumerate(items))
 
     schemas = [item.schema for item in items]
