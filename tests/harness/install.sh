@@ -78,9 +78,10 @@ missing_packages() {
     package_of+=([chromium-headless-shell]=chromium-headless-shell)
   fi
   if wants faults packages; then package_of+=([iptables]=iptables [ip]=iproute2); fi
+  if wants examples packages; then package_of+=([jq]=jq); fi
   if wants deploy; then package_of+=([nginx]=nginx); fi
   if wants packages; then
-    package_of+=([dh]=debhelper [umoci]=umoci [jq]=jq [podman]=podman [crun]=crun [systemd-analyze]=systemd)
+    package_of+=([dh]=debhelper [umoci]=umoci [podman]=podman [crun]=crun [systemd-analyze]=systemd)
     package_of+=([strip]=binutils [update-ca-certificates]=ca-certificates)
   fi
   local program
