@@ -51,7 +51,9 @@ const TYPESCRIPT = [
   {
     file: "typescript-hosted.md",
     title: "TypeScript reference: hosted agents",
-    introduction: "[Hosted agents](../agents.md) explains how to use this API.",
+    introduction:
+      "A hosted agent is a class that you write. Each *instance* of the class has a name and its own stored state. " +
+      "A *host* is your process that runs the instances. [Hosted agents](../agents.md) explains how to use this API.",
     modules: ["muster-agents"],
     has: isHosted,
     first: ["Agent", "Connection", "host", "Host"],

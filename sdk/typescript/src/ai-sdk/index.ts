@@ -34,20 +34,23 @@ export interface RunOptions {
    * Specifies who can approve tool calls. With `owner`, your staff or backend must approve, and the end user cannot.
    */
   approver?: Approver;
-  /** Returns the cost of a model request. A nested `run` inherits this function from the outer `run` by default. */
+  /**
+   * Returns the cost of a model request. If a tool calls `run` without a `cost` option, the inner run uses the `cost`
+   * function of the outer run.
+   */
   cost?: Cost;
   /** The name under which Muster saves the messages for the next turn. Pass `null` to disable saving. */
   memory?: string | null;
   /**
-   * If true, the agent writes only its questions to the task's stream. The default is true when the agent runs inside
-   * another agent, for example in a tool.
+   * If true, the agent's output is not written to the task's stream. Questions, such as approval requests, still
+   * appear. The default is true when the agent runs inside another agent, for example in a tool.
    */
   quiet?: boolean;
   /** Passes the task's new steering messages to the model before each request. */
   steering?: boolean;
   /**
-   * Replaces the older turns of a long conversation with a rolling summary. The summary is used in both the prompt and
-   * the saved messages.
+   * Replaces the older turns of a long conversation with a rolling summary. The model receives the summary instead of
+   * those turns, and Muster saves the summary for the next turn.
    */
   summary?: boolean | SummaryOptions;
 }
@@ -57,8 +60,8 @@ export type Input =
   { prompt?: string | ai.ModelMessage[]; messages?: never } | { messages: ai.ModelMessage[]; prompt?: never };
 
 /**
- * The settings of `streamText`. The three generic fields are declared explicitly, because TypeScript cannot infer type
- * parameters through `Omit`.
+ * The settings of `streamText`. The fields `tools`, `runtimeContext` and `output` are declared explicitly, because
+ * TypeScript cannot infer type parameters through `Omit`.
  */
 export type StreamTextSettings<TOOLS extends ai.ToolSet, CONTEXT extends Context, OUTPUT extends Output> = Input & {
   tools?: TOOLS;

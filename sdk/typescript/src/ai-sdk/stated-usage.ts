@@ -16,13 +16,13 @@ export interface ModelUsage {
 }
 
 /**
- * The usage that is passed to the `cost` function. It includes the token categories that providers bill at different
- * rates.
+ * The usage that is passed to the `cost` function. It includes the token categories that model providers bill at
+ * different rates.
  */
 export interface BilledUsage extends ModelUsage {
-  /** The part of `inputTokens` that the provider read from its prompt cache. */
+  /** The part of `inputTokens` that the model provider read from its prompt cache. */
   cachedTokens: number;
-  /** The part of `inputTokens` that the provider wrote to its prompt cache. */
+  /** The part of `inputTokens` that the model provider wrote to its prompt cache. */
   cacheWriteTokens: number;
   /** The part of `outputTokens` that the model used for reasoning. */
   reasoningTokens: number;

@@ -13,8 +13,9 @@ export interface SummaryOptions {
   /** The conversation is summarised when it has more than this number of turns. The default is 12. */
   afterTurns?: number;
   /**
-   * The number of recent turns to keep unsummarised, including the current turn. The default is 3. If you set it to 1,
-   * the summary is added to the current message, so guardrails that check this message also see the summary.
+   * The number of recent turns to keep unsummarised, including the current turn. The default is 3. With `keepTurns: 1`,
+   * the summary becomes part of the user's current message. Any content check that you run on that message then also
+   * checks the summary.
    */
   keepTurns?: number;
   /**

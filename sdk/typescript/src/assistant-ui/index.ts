@@ -11,8 +11,8 @@ import { attachmentAdapter } from "./attachments.js";
 import { Thread } from "./thread.js";
 
 /**
- * The options of `useMusterRuntime`. `joinStrategy` is not supported, because it would make assistant-ui keep showing
- * the discarded text of a crashed worker.
+ * The options of `useMusterRuntime`. assistant-ui's `joinStrategy` option is not supported. With that option, a crashed
+ * worker's unfinished text would stay on screen after another worker restarts the answer.
  */
 export interface MusterRuntimeOptions
   extends Omit<UseAgUiRuntimeOptions, "agent" | "joinStrategy" | "resumeTranscript"> {
@@ -27,8 +27,8 @@ export interface MusterRuntimeOptions
 }
 
 /**
- * Returns an assistant-ui runtime for a conversation. Use this hook instead of `useAgUiRuntime`. It also accepts most
- * options of that hook.
+ * Returns an assistant-ui runtime for a conversation. Use this hook instead of `useAgUiRuntime`. Most options of
+ * `useAgUiRuntime` are supported.
  */
 export function useMusterRuntime(client: UserClient, options: MusterRuntimeOptions): AgUiAssistantRuntime {
   const { target, threadId, onThreadIdChange, conversations, ...passed } = options;

@@ -6,10 +6,10 @@ import { isFatal, ReplayDiverged, Retry } from "../worker/errors.js";
 import { isOpen, ROOT, type StepRecord } from "../worker/records.js";
 import { type CheckAttempt, hasFunction } from "./attempt.js";
 
-/** The result of the check for one task. */
+/** The result of checking whether a worker's code can continue one parked task. */
 export type Verdict = "ok" | "diverges" | "unchecked" | "unserved" | "resumed";
 
-/** The details of the check result for one task. */
+/** Explains whether a worker's code can continue one parked task, as reported by `TestServer.check`. */
 export interface Finding {
   verdict: Verdict;
   reason: string | null;

@@ -3,7 +3,10 @@
 /** The balance of an agent. The amounts are decimal strings. */
 export interface Balance {
   available: string;
-  /** The amount that is reserved in escrow for the agent's unfinished tasks and open payment channels. */
+  /**
+   * The amount that is reserved in escrow. It covers the agent's unfinished tasks, and any deposits that the agent has
+   * made for a series of small payments to another agent (a payment channel).
+   */
   escrow: string;
   total: string;
   currency: string;

@@ -16,9 +16,10 @@ const FETCHED_TYPE = /^(image\/(png|jpe?g|gif|webp|\*)|application\/pdf|audio\/|
 /** Specifies how stored files appear in a history. */
 export interface HistoryFiles {
   /**
-   * With `content` (the default), the history includes up to 20 MiB of file content, starting with the newest file.
-   * Each remaining file is replaced with a short text note. With `reference`, no content is loaded. With `url`, images,
-   * PDFs and audio files are included as signed URLs, so the model provider must be able to reach Muster.
+   * With `content` (the default), the history includes up to 20 MiB of file content, starting with the newest file. A
+   * file that does not fit within that limit is replaced with a short text note. With `reference`, no content is
+   * loaded. With `url`, images, PDFs and audio files are included as signed URLs, so the model provider must be able to
+   * reach Muster.
    */
   files?: "content" | "reference" | "url" | undefined;
 }

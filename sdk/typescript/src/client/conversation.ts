@@ -29,8 +29,8 @@ export class Conversation {
   /**
    * Sends a message as a new turn, and returns the handle of that turn's task.
    *
-   * The message can be a string, an object with a `parts` list, or a typed input. The default target is the target of
-   * the previous turn.
+   * The message can be a string, an object with a `parts` list, or a value of the input type that the target declares.
+   * If you omit `target`, the message goes to the same capability or agent as the previous turn.
    */
   send<In extends Schema, Out extends Schema>(
     input: Accepted<In>,
@@ -87,7 +87,8 @@ export class Conversation {
   }
 
   /**
-   * Returns the messages that the end user can see. Hidden instructions are omitted, but their answers are included.
+   * Returns the messages that the end user can see. Hidden messages, such as those sent with `instruct`, are omitted.
+   * The answers to hidden messages are included.
    */
   async history(options: HistoryFiles = {}): Promise<History> {
     const attachments = new Attachments(new Transfers(this.#api), options);

@@ -20,7 +20,10 @@ export interface AgentSummary extends Fields {
 
 /** An agent returned by `discover`. You can pass it as the target of a task, a message or a negotiation. */
 export interface DiscoveredAgent extends AgentSummary {
-  /** The capability that you searched for. Tasks and negotiations with this agent use this capability by default. */
+  /**
+   * The capability that you searched for. If you pass this search result as the target of a task or a negotiation, the
+   * library requests this capability by default.
+   */
   capability: string;
 }
 

@@ -13,8 +13,8 @@ export interface HistoryMessage {
   text: string;
   parts: Part[];
   /**
-   * True if the files or the length of this message may have caused its turn to fail. When the history is converted for
-   * a model, the files of this message are omitted and long text is truncated.
+   * True if this message may have caused a turn to fail, for example with a file that the model rejects. To keep later
+   * turns from failing too, methods such as `History.openai` omit the message's files and shorten long text.
    */
   suspect?: boolean;
 }

@@ -4,11 +4,14 @@ import { InvalidRequest } from "./errors.js";
 import { type Fields, isFields } from "./values.js";
 
 /**
- * A file in the input of a task. You can use this value directly as a `file` part. Files that were sent as external
- * URLs or as small `data:` URLs have no `id`.
+ * A file in the input of a task. To write the file to a task's stream, pass this whole object to `task.part`. Files
+ * that were sent as external URLs or as small `data:` URLs have no `id`.
  */
 export type TaskFile = { type: "file"; id?: string; url: string; name: string; media_type: string; size?: number };
-/** An uploaded file. Its `url` has the form `muster:file:<id>`. You can use this value directly as a `file` part. */
+/**
+ * An uploaded file. Its `url` has the form `muster:file:<id>`. To write the file to a task's stream, pass this whole
+ * object to `task.part`.
+ */
 export type StoredFile = TaskFile & { id: string; size: number };
 /** Identifies a file. You can pass a file object, a `file` part, a file URL or a file id. */
 export type FileLike = string | { url: string; file_id?: string | undefined };

@@ -15,8 +15,8 @@ export class History extends Array<HistoryMessage> {
   }
 
   /**
-   * Returns the history as `messages` for Anthropic's API. The list contains no system messages, because that API does
-   * not accept them there.
+   * Returns the history as `messages` for Anthropic's API. The list contains no system messages, because Anthropic does
+   * not accept the `system` role in `messages`.
    */
   anthropic(): Json[] {
     const exchanges = exchangesOf(this, (file) => file.suitsAnthropic());

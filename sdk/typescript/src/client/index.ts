@@ -64,7 +64,7 @@ export type { ScheduleOwner, ScheduleRun, ScheduleTerms, ScheduleView };
 export type { TaskUsage, UsageQuery, UsageSum } from "./usage.js";
 export type { BulkOptions, BulkResult, NotifyOptions, Rule, RuleView, Tags, TaskFilter, TaskView };
 
-/** The options of `submit`. The options from `TurnOptions` that apply only to turns require a `conversation`. */
+/** The options of `submit`. To use `context`, `if_busy` or `previous_task_id`, you must also pass `conversation`. */
 export interface SubmitOptions extends TaskOptions, TurnOptions {
   /** Submits the task as a turn in the named conversation. */
   conversation?: string;
@@ -76,7 +76,7 @@ export interface SubmitOptions extends TaskOptions, TurnOptions {
 export interface TokenOptions {
   /** The capability names or agent ids to which the user can send messages. */
   targets: string[];
-  /** Custom claims. The handler reads them from `task.claims`. */
+  /** Custom values to store in the token, such as the user's role. The handler reads them from `task.claims`. */
   claims?: Fields;
   /** The tags to add to every task that is submitted with the token. */
   tags?: Tags;
@@ -204,8 +204,8 @@ export class Client {
   }
 
   /**
-   * Returns the unanswered questions that are addressed to your staff (the `owner`). The list covers this client's
-   * tasks and their descendants, newest task first.
+   * Returns the unanswered questions that your staff must answer. A handler asks your staff, instead of the end user,
+   * by setting `to` to "owner". The list covers this client's tasks and their descendants, newest task first.
    */
   questions(filter: QuestionFilter = {}): Promise<OpenQuestion[]> {
     return listQuestions(this.#api, filter);
@@ -217,8 +217,8 @@ export class Client {
   }
 
   /**
-   * Sends an event to this client's tasks that have the given tags, and returns the number of recipients. Only tasks
-   * that are unfinished or waiting for a retry receive the event.
+   * Sends an event to this client's tasks that have the given tags, and returns the number of recipients. The event
+   * goes only to open tasks, and to failed tasks that have not been retried yet.
    *
    * Pass an idempotency `key` to make the call safe to repeat. If a task rejects the event, the call continues with the
    * remaining tasks and then throws `Conflict`.
@@ -247,11 +247,11 @@ export class Client {
   }
 
   /**
-   * Creates or replaces a schedule, and returns the schedule with its upcoming run times (`next_times`). Replacing a
-   * schedule without changing its timing does not move the next run.
+   * Creates or replaces a schedule, and returns the schedule with its upcoming run times (`next_times`). If you replace
+   * a schedule and keep the same timing options, the time of the next run stays the same.
    *
-   * If you pass `conversation`, each run adds a turn to that conversation. The input becomes the turn's instruction,
-   * which the end user does not see.
+   * If you pass `conversation`, each run adds a turn to that conversation. The input becomes the turn's message. The
+   * end user sees the answer, but not the message.
    */
   schedule<In extends Schema, Out extends Schema>(
     name: string,
@@ -283,7 +283,7 @@ export class Client {
     return this.#api.request("GET", pathOf("schedules", name) + queryOf(owner));
   }
 
-  /** Pauses a schedule. The schedule stays paused even if you declare it again. */
+  /** Pauses a schedule. The schedule stays paused even if you call `schedule` again with the same name. */
   async pauseSchedule(name: string, owner: ScheduleOwner = {}): Promise<ScheduleView> {
     return this.#api.request("PATCH", pathOf("schedules", name) + queryOf(owner), { paused: true });
   }
@@ -307,7 +307,10 @@ export class Client {
     return deleteSchedule(this.#api, pathOf("schedules", name) + queryOf(owner));
   }
 
-  /** Returns usage totals for the account that owns this client. Each total has the form `{at, value, amounts}`. */
+  /**
+   * Returns usage totals for the account that owns this client. Each total has the form `{at, value, amounts}`. `at` is
+   * the start of the period, `value` is the value of the tag that you grouped by, and `amounts` contains the usage.
+   */
   usage(query: UsageQuery = {}): Promise<UsageSum[]> {
     return usageSums(this.#api, query);
   }

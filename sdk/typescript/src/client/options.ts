@@ -13,12 +13,14 @@ type OneOf<Names extends string> = Names | (string & {});
 export type Tags = Readonly<Record<string, string | number>>;
 /** A non-negative decimal number. */
 export type Amount = number | string;
-/** Maps meter names to amounts, as in `{"cost": "0.50"}`. A meter is a named usage counter. */
+/** An amount for each kind of usage, as in `{"cost": "0.50", "tokens": 1000}`. Each kind of usage is called a meter. */
 export type Amounts = Readonly<Record<string, Amount>>;
 
 /** The options that tasks and turns share. */
 interface CommonOptions {
-  /** In the marketplace: restricts the task to these agents. The agents must also be in the `audience`. */
+  /**
+   * In the marketplace: only the listed agents can claim the task. The `audience` option must also allow those agents.
+   */
   agents?: Maybe<readonly string[]>;
   /**
    * In the marketplace: specifies which agents can claim the task. Use `owner` (the default) for your own agents,
@@ -34,7 +36,7 @@ interface CommonOptions {
   deadline_ms?: Maybe<number>;
   /** The delay before the task can start, in milliseconds. The maximum is 30 days. */
   delay_ms?: Maybe<number>;
-  /** The id of the task's end user. This is the name of the `user` option in the REST API. */
+  /** The id of the task's end user. `external_client` is the REST API's name for the library's `user` option. */
   external_client?: Maybe<string>;
   /**
    * An idempotency key. If you submit the same key again, Muster returns the existing task instead of creating a new
@@ -42,8 +44,8 @@ interface CommonOptions {
    */
   key?: Maybe<string>;
   /**
-   * A worker that uses the REST API loses the task if it sends no request for this many milliseconds. The default is
-   * one minute.
+   * The inactivity timeout for workers that use the REST API, in milliseconds. If the worker sends no request for this
+   * long, its claim on the task expires. The default is one minute.
    */
   lease_ms?: Maybe<number>;
   /** In the marketplace: the highest price that the client accepts. Providers never see this value. */
@@ -59,13 +61,16 @@ interface CommonOptions {
    * provider when the task completes.
    */
   price?: Maybe<string | number>;
-  /** `urgent`, `normal` (the default) or `idle`. The priority affects only the order among your own tasks. */
+  /**
+   * `urgent`, `normal` (the default) or `idle`. The priority determines which of your queued tasks runs first. It does
+   * not move your tasks ahead of anyone else's tasks.
+   */
   priority?: Maybe<OneOf<"urgent" | "normal" | "idle">>;
   /** Sends the task directly to this agent. This is equivalent to passing the agent id as the target. */
   provider_agent_id?: Maybe<string>;
   /**
-   * A worker that uses a WebSocket loses the task if the task has no activity for this many milliseconds. The default
-   * is 10 minutes.
+   * The inactivity timeout for workers that use a WebSocket, in milliseconds. If the worker sends nothing about the
+   * task for this long, its claim on the task expires. The default is 10 minutes.
    */
   quiet_ms?: Maybe<number>;
   /**
@@ -75,15 +80,18 @@ interface CommonOptions {
   /** Key-value labels for filters and rules. Child tasks and retries inherit the tags. */
   tags?: Maybe<Tags>;
   /**
-   * The task fails after this many failed or lost attempts in total. If you omit this option, the limit is 3 and the
-   * count resets after each completed step.
+   * The total number of tries that the task has. A try is used up when the handler fails or the worker is lost. If you
+   * omit this option, the task has three tries, and gets all three back whenever a step completes.
    */
   tries_max?: Maybe<number>;
-  /** The usage limit for each meter, such as `cost`. The task and all its descendants share this budget. */
+  /** The maximum usage of the task, as in `{"cost": "0.50"}`. The task and all its descendants share this budget. */
   budget?: Maybe<Amounts>;
   /** Specifies whether the task waits, fails or asks for approval when its `budget` is spent. The default is `fail`. */
   if_spent?: Maybe<OneOf<"wait" | "fail" | "ask">>;
-  /** The highest budget that the end user can approve for each meter. Requests for a higher budget go to the owner. */
+  /**
+   * Lets the end user approve budget increases up to this total, as in `{"cost": "2.00"}`. A task requests an increase
+   * when its budget is spent and `if_spent` is "ask". Your staff must approve any increase beyond this total.
+   */
   user_budget_max?: Maybe<Amounts>;
 }
 
@@ -105,8 +113,8 @@ export interface TaskOptions extends CommonOptions {
 /** The options of a conversation turn. The option names are the same as in the REST API. */
 export interface TurnOptions extends CommonOptions {
   /**
-   * Earlier messages to import into the conversation, each in the form `{role, parts}`. This option is allowed only if
-   * the turn has no previous turn.
+   * Earlier messages to import into the conversation, each in the form `{role, parts}`. This option is allowed only in
+   * a turn that starts the conversation, or restarts it from the beginning.
    */
   context?: Maybe<readonly object[]>;
   /** The files to attach to the message. */
@@ -114,8 +122,9 @@ export interface TurnOptions extends CommonOptions {
   /** Specifies what happens if another turn has not ended yet: `queue` (the default), `interrupt` or `reject`. */
   if_busy?: Maybe<OneOf<"queue" | "interrupt" | "reject">>;
   /**
-   * The id of the turn after which the conversation continues. Use this option to regenerate an answer or edit a
-   * message. Pass `null` to restart the conversation from the beginning.
+   * The id of the turn that the new turn should follow. Use this option to regenerate an answer or edit a message. For
+   * example, to replace the third turn, pass the id of the second turn. Pass `null` to restart the conversation from
+   * the beginning.
    */
   previous_task_id?: Maybe<string>;
 }

@@ -6,9 +6,12 @@ import type { Fields, Json, Question } from "./values.js";
 type Common = {
   id?: string | undefined;
   name?: string | undefined;
-  /** Marks the part as complete, so later parts are not appended to it. */
+  /** Marks the last fragment of a part that is streamed in fragments. Any later output starts a new part. */
   done?: boolean | undefined;
-  /** Set if a sub-agent wrote this part. The value is the id of the `task` part that represents the sub-agent. */
+  /**
+   * Present if this output comes from delegated work, such as a nested AI agent. The stream announces delegated work
+   * with a part of type `task`, and `parent` contains the `id` of that announcement.
+   */
   parent?: string | undefined;
   /** Additional fields for a specific protocol, such as the AI SDK protocol. */
   extra?: Fields | undefined;
@@ -40,15 +43,15 @@ export type FilePart = Common & {
   url: string;
   media_type: string;
   /**
-   * The id of the stored file. This field is set when `url` has been replaced with the file content or with a signed
-   * URL.
+   * The id of the stored file. Normally, `url` contains this id. When the library replaces `url` with the file's
+   * content or a signed URL, the library puts the id in this field.
    */
   file_id?: string | undefined;
   size?: number | undefined;
 };
 /** Custom JSON data. Set `transient` to omit the part from the conversation history. */
 export type DataPart = Common & { type: "data"; name: string; data: Json; transient?: boolean | undefined };
-/** The status of a sub-agent or a child task. */
+/** The status of delegated work, such as a child task or a nested AI agent. */
 export type TaskPart = Common & { type: "task"; id: string; status?: string; task_id?: string | undefined };
 /**
  * A steering message that the handler has read. A steering message is user input that was sent while the task was
@@ -62,8 +65,8 @@ export type StepPart = Common & { type: "step" };
 /** Lists the questions that the task is now waiting on. Only the server writes this part. */
 export type WaitPart = Common & { type: "wait"; questions: Question[]; expires_at: string };
 /**
- * The answer to a question. `by` is `client` if a client answered, or `default` if the default answer was used. Only
- * the server writes this part.
+ * The answer to a question. The field `by` contains "client" if a client answered, or "default" if the default answer
+ * was used. Only the server writes this part.
  */
 export type AnswerPart = Common & {
   type: "answer";

@@ -12,8 +12,8 @@ export interface RuleLimits {
    */
   open?: number;
   /**
-   * The maximum usage per period for each meter, such as `tokens`. The built-in meter `tasks` counts how many tasks
-   * start.
+   * The maximum usage in each period, as in `{"tokens": 100000}`. To limit how many tasks can start in each period, use
+   * the key `tasks`.
    */
   use?: Amounts;
 }
@@ -33,23 +33,26 @@ export interface Rule extends RuleLimits {
   /** The time zone that determines when a day or month starts, such as `Europe/Berlin`. */
   time_zone?: string;
   /**
-   * Turns the `use` limits into a budget. When the budget is spent, tasks wait, fail or ask for approval, depending on
-   * this value.
+   * Specifies whether tasks wait, fail or ask for approval after they reach a limit in `use`. With this option, the
+   * limit is a budget for the period. Without this option, the limit is a rate limit.
    */
   then?: "wait" | "fail" | "ask";
-  /** If true, queued tasks are dispatched in round-robin order across the values of the `per` tag. */
+  /**
+   * If true, the queue alternates between the groups of tasks that `per` defines. For example, if `per` is "org",
+   * organisations take turns, so a large backlog in one organisation does not block the others.
+   */
   fair?: boolean;
-  /** Overrides the limits for specific values of the `per` tag. */
+  /**
+   * Sets different limits for specific tag values. For example, if `per` is "org", `{"acme": {"running": 20}}` lets 20
+   * tasks with the tag `org=acme` run at once.
+   */
   exceptions?: Record<string, RuleLimits>;
 }
 
 /** A stored rule and its current usage. */
 export interface RuleView extends Rule {
   name: string;
-  /**
-   * Warnings about settings that are probably mistakes. The library also logs these warnings when you make the
-   * declaration.
-   */
+  /** Warnings about settings that are probably mistakes. The library also logs these warnings. */
   warnings?: string[];
   in_use: { running: number | null; open?: number | null; held: number; used: Record<string, string> | null };
 }

@@ -35,18 +35,19 @@ export interface ScheduleTerms extends Omit<TaskOptions, "files" | "key" | "pare
   every_ms?: number | undefined;
   /** Runs once at this time. A string must include a UTC offset unless you set `time_zone`. */
   at?: Date | string | undefined;
-  /** Runs once after this delay. Declaring the schedule again restarts the delay. */
+  /** Runs once after this delay. Calling `schedule` again with the same name restarts the delay. */
   after_ms?: number | undefined;
   /**
-   * Limits how long repeated declarations can postpone an `after_ms` schedule. The limit is measured from the first
-   * declaration.
+   * The longest time for which a run can be postponed. Each call to `schedule` restarts the `after_ms` delay, so
+   * frequent calls could postpone the run forever. With `latest_ms: 60_000`, the run becomes due at most one minute
+   * after the first call.
    */
   latest_ms?: number | undefined;
   /** The time zone for `cron` and `at`, such as `Europe/Berlin`. The default is UTC. */
   time_zone?: string | undefined;
   /** Specifies what happens when a run is due while the task of the previous run is still unfinished. */
   if_busy?: "skip" | "queue" | "interrupt" | undefined;
-  /** The maximum time by which a run can start late, for example after an outage. */
+  /** Muster skips a run that is overdue by more than this duration, for example after an outage. */
   late_ms?: number | undefined;
   /**
    * Delays each run by up to this duration, so that many schedules do not start at once. The delay is derived from the
@@ -54,8 +55,8 @@ export interface ScheduleTerms extends Omit<TaskOptions, "files" | "key" | "pare
    */
   spread_ms?: number | undefined;
   /**
-   * Each run adds a turn to this conversation, and the input becomes the turn's hidden instruction. In a handler, the
-   * default is the conversation of the current task.
+   * Each run adds a turn to this conversation. The input becomes the turn's message, which is hidden from the end user.
+   * In a handler, the default is the conversation of the current task.
    */
   conversation?: string | null | undefined;
 }
@@ -81,14 +82,14 @@ export interface ScheduleView extends Fields {
   conversation: string | null;
   task: Fields;
   paused: boolean;
-  /**
-   * Warnings about settings that are probably mistakes. The library also logs these warnings when you make the
-   * declaration.
-   */
+  /** Warnings about settings that are probably mistakes. The library also logs these warnings. */
   warnings?: string[];
   /** The times of up to three upcoming runs. The list is empty while the schedule is paused. */
   next_times: string[];
-  /** The latest time to which repeated declarations can postpone the run. */
+  /**
+   * The deadline that results from the `latest_ms` option. Calling `schedule` again cannot postpone the run beyond this
+   * time.
+   */
   latest_at?: string | null;
   /** The last ten runs, newest first. */
   runs: ScheduleRun[];

@@ -6,7 +6,10 @@ import type { Tags } from "./options.js";
 import { explicitEntries } from "./unset-values.js";
 import { type Fields, type OpenQuestion, randomKey, type TaskView } from "./values.js";
 
-/** The filters for selecting tasks. Time fields also accept a string with a date, or with an age such as `2h`. */
+/**
+ * The filters for selecting tasks. `created_after` and `created_before` also accept a date string, or a duration such
+ * as "2h", which means two hours ago.
+ */
 export interface TaskFilter {
   capability?: string;
   created_after?: Date | string;
@@ -22,8 +25,8 @@ export interface TaskFilter {
 }
 
 /**
- * Filters questions by the properties of the task that asked them. Time fields also accept a string with a date, or
- * with an age such as `2h`.
+ * Filters questions by the properties of the task that asked them. `created_after` and `created_before` also accept a
+ * date string, or a duration such as "2h", which means two hours ago.
  */
 export type QuestionFilter = Pick<TaskFilter, "capability" | "created_after" | "created_before" | "tags" | "user">;
 

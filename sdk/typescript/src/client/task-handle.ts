@@ -66,9 +66,12 @@ export class TaskHandle<Output = Json> {
    * Yields the parts of the task's output as they arrive. Each part has a sequence number, `seq`. Throws `TaskFailed`
    * if the task fails or is cancelled.
    *
-   * If you receive a `restart` part, discard the earlier parts whose `seq` is greater than its `keep_seq`. Keep any
-   * `wait` and `answer` parts. If the `restart` part has `restored` set, the server was restored from a backup, and you
-   * must discard all earlier parts.
+   * A `restart` part means that some earlier output is no longer valid, for example because a worker died. Discard the
+   * parts that you have received with a `seq` greater than the restart's `keep_seq`, except for parts of type `wait` or
+   * `answer`.
+   *
+   * If the restart's `restored` field is true, the server was restored from a backup. In that case, discard all earlier
+   * parts.
    */
   async *parts({ signal }: ReadOptions = {}): AsyncGenerator<Part, void> {
     let storedSeq = 0;
@@ -164,8 +167,8 @@ export class TaskHandle<Output = Json> {
   }
 
   /**
-   * Sends a steering message, which is additional user input for a running task. If the task has unanswered `ask`
-   * questions, the text answers the first question instead.
+   * Sends a steering message, which is additional user input for a running task. If the handler is waiting in
+   * `task.ask`, the text is used as the answer to the first unanswered question instead.
    */
   async send(text: string): Promise<void> {
     await this.#api.request("POST", `${this.#path}/messages`, { content: text, idempotency_key: randomKey() });
@@ -180,8 +183,8 @@ export class TaskHandle<Output = Json> {
   }
 
   /**
-   * Cancels the task and its unfinished child tasks. Set `descendants` to also cancel background tasks that were
-   * started by children that have already completed.
+   * Cancels the task and its unfinished child tasks. A child that has already completed may have left its own children
+   * running in the background. Set `descendants` to cancel those tasks too.
    */
   async cancel({ descendants }: { descendants?: boolean } = {}): Promise<void> {
     await this.#api.request("POST", `${this.#path}/cancel`, { descendants, idempotency_key: randomKey() });
@@ -202,18 +205,19 @@ export class TaskHandle<Output = Json> {
   }
 
   /**
-   * Returns the steps, questions, calls and sleeps that the task has recorded so far. Their results are not included.
+   * Returns the steps, questions, child task calls and sleeps that the task has recorded so far. Their results are not
+   * included.
    */
   async steps(): Promise<StepView[]> {
     return this.#api.list(`${this.#path}/steps`);
   }
 
-  /** Returns the task's usage for each meter. */
+  /** Returns the task's usage, such as its tokens and cost. */
   usage(): Promise<TaskUsage> {
     return this.#api.request("GET", `${this.#path}/usage`);
   }
 
-  /** Sets new budget limits for the given meters, such as `cost`. The limits of other meters do not change. */
+  /** Changes the task's budget, as in `{"cost": "2.00"}`. Limits that you omit do not change. */
   async setBudget(budget: Amounts): Promise<void> {
     await this.#api.request("PUT", `${this.#path}/budget`, explicitOptions({ budget }));
   }

@@ -4,7 +4,7 @@ import type { Api } from "./api.js";
 import type { Tags } from "./options.js";
 import { fieldsOf } from "./selection.js";
 
-/** Maps meter names to totals, which are decimal strings. */
+/** The total for each kind of usage as a decimal string, as in `{ cost: "0.50" }`. */
 type Sums = Record<string, string>;
 
 /** The filters and grouping options of `Client.usage`. */
@@ -14,7 +14,10 @@ export interface UsageQuery {
   /** Groups the totals by hour or by day. */
   every?: "hour" | "day";
   tags?: Tags;
-  /** The start of the time range. A string can contain a date, or an age such as `2h`. The default is 30 days ago. */
+  /**
+   * The start of the time range. A string can be a date, or a duration such as "2h", which means two hours ago. The
+   * default is 30 days ago.
+   */
   since?: Date | string;
   before?: Date | string;
 }

@@ -21,7 +21,8 @@ export interface Question extends Fields {
   to?: "client" | "owner";
   /**
    * Additional fields, including protocol-specific fields. A request for more budget contains
-   * `{"budget": {"total": ..., "more": ...}}`. Both values map meter names to decimal strings.
+   * `{"budget": {"total": ..., "more": ...}}`. `total` is the current budget, and `more` is the requested increase.
+   * Both have the form `{"cost": "2.00"}`.
    */
   extra?: Fields & { budget?: { total: Record<string, string>; more: Record<string, string> } };
 }
@@ -31,7 +32,7 @@ export interface OpenQuestion extends Question {
   to: "owner";
   /**
    * The id of the task that asked the question. The fields `capability`, `external_client`, `tags` and `created_at`
-   * also describe this task.
+   * also describe the task, not the question.
    */
   task_id: string;
   capability: string;
@@ -45,7 +46,10 @@ export interface Turn extends Fields {
   id: string;
   status: string;
   message: { parts: Part[] } | null;
-  /** True if the message is a hidden instruction. When an end user reads such a turn, `message` is `null`. */
+  /**
+   * True if the turn's message is hidden from the end user, as with `Conversation.instruct`. The end user then receives
+   * `null` in the `message` field.
+   */
   is_instruction?: boolean;
   context: { role: string; parts: Part[] }[] | null;
   parts: Part[];
@@ -55,7 +59,7 @@ export interface Turn extends Fields {
 /** One item in a list of conversations. */
 export interface ConversationView {
   id: string;
-  /** The name of the conversation. Use it as the chat `id`. */
+  /** The name of the conversation. To open the conversation in React, pass this name as `id` to `chatOptions`. */
   name: string;
   /** The title of the conversation. The default is the beginning of the first message. */
   title: string;
@@ -92,7 +96,7 @@ export interface TaskView {
   schedule?: { name: string; due_at: string };
   deadline_at?: string;
   tries?: number;
-  /** The reasons why the task is parked, such as `input` or `tasks`. */
+  /** What the parked task is waiting for, such as `input` (the answer to a question) or `tasks` (child tasks). */
   waiting_for?: string[];
   client_agent_id?: string;
   provider_agent_id?: string | null;
@@ -107,8 +111,8 @@ export interface TaskView {
   trigger?: { from_agent_id: string; message_id?: string | null; expires_at: string };
   questions?: Question[];
   /**
-   * For a cleanup task, this is the outcome of the task that called `defer`. Only the worker that runs the cleanup
-   * receives `output` and `error`.
+   * Set only for a cleanup task, which another task registered with `defer`. The value describes how that other task
+   * ended. Only the worker that runs the cleanup receives `output` and `error`.
    */
   outcome?: { task_id: string; status: "completed" | "failed" | "cancelled"; output?: unknown; error?: unknown };
 }

@@ -40,7 +40,10 @@ class MusterRunner {
     this.#token = token;
   }
 
-  /** Always returns true. Thread ids are scoped to each end user, so a user cannot access another user's threads. */
+  /**
+   * Always returns true, because no access check is needed here. Muster looks up a thread id only among the current end
+   * user's threads.
+   */
   isThreadAccessible(): boolean {
     return true;
   }

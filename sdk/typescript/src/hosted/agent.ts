@@ -33,11 +33,15 @@ export interface AgentOptions {
    * next host. By default, Muster closes the sender's connection with code 1012.
    */
   again?: boolean;
-  /** If true, every text frame is passed to `onMessage`, and Muster sends no protocol frames to clients. */
+  /**
+   * If true, every text frame is passed to `onMessage`, and clients receive no automatic messages, such as state
+   * updates.
+   */
   raw?: boolean;
   /**
-   * The name of the instance that receives the tasks and notices for the host's agent account. Pass `false` to disable
-   * delivery to this class. If the class defines `onTask` or `onNotice`, the default is "default".
+   * Selects the instance whose `onTask` and `onNotice` hooks are called when the host's Muster agent receives a task or
+   * a notification. Pass an instance name, or `false` to disable delivery to this class. If you omit this option and
+   * the class defines either hook, Muster uses the instance named "default".
    */
   marketplace?: string | boolean;
   /**
@@ -52,8 +56,8 @@ export interface AgentOptions {
   /** The default retry options for schedules, queued items and the `retry` method. */
   retry?: RetryOptions;
   /**
-   * Accepted for compatibility with Cloudflare's Agents SDK. Muster ignores this option, `keepAliveIntervalMs` and
-   * `hungScheduleTimeoutSeconds`.
+   * Accepted for compatibility with Cloudflare's Agents SDK. The options `hibernate`, `keepAliveIntervalMs` and
+   * `hungScheduleTimeoutSeconds` have no effect in Muster.
    */
   hibernate?: boolean;
   keepAliveIntervalMs?: number;
@@ -96,8 +100,8 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   }
 
   /**
-   * Aborted when the instance goes to sleep or moves to another host. After that, Muster ignores all writes and
-   * messages from this object.
+   * Aborted when the instance is unloaded from memory or moves to another host process. After that, Muster ignores all
+   * writes and messages from this object.
    */
   get signal(): AbortSignal {
     return this.#instance.signal;
@@ -144,7 +148,10 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
     return false;
   }
 
-  /** Return `false` to prevent identity and state frames from being sent to the new client. */
+  /**
+   * By default, each client automatically receives the instance's name and state. Return `false` to turn off those
+   * messages for the new client.
+   */
   shouldSendProtocolMessages(_connection: Connection, _ctx: ConnectionContext): boolean | Promise<boolean> {
     return true;
   }
@@ -192,16 +199,16 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   onTask?(task: Task): unknown;
 
   /**
-   * Receives the events for the host's agent account. For a `new_message` event, the message is acknowledged when this
-   * hook returns.
+   * Receives notifications, such as new mailbox messages, for the Muster agent whose key you passed to `host`. For a
+   * `new_message` event, the message is acknowledged when this hook returns.
    */
   onNotice?(event: string, payload: unknown): void | Promise<void>;
 
   // Connections
 
   /**
-   * Sends a message to all clients except those listed in `without`. Prefer connection objects to ids in that list,
-   * because clients choose their own ids.
+   * Sends a message to all clients except those listed in `without`. `without` accepts `Connection` objects or
+   * connection ids. The objects are safer, because clients choose their own ids and two clients can have the same id.
    */
   broadcast(message: WSMessage, without: readonly (string | Connection)[] = []): void {
     this.#instance.clients.broadcast(message, without);
@@ -230,7 +237,9 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
     return connection.readonly;
   }
 
-  /** Returns whether the client receives identity and state frames. See `shouldSendProtocolMessages`. */
+  /**
+   * Returns whether the client automatically receives the instance's name and state. See `shouldSendProtocolMessages`.
+   */
   isConnectionProtocolEnabled(connection: Connection): boolean {
     return connection.protocol;
   }
@@ -348,7 +357,10 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
 
   // Life cycle
 
-  /** Keeps the instance in memory. Resolves to a function that you call to let the instance sleep again. */
+  /**
+   * Keeps the instance in memory. Resolves to a release function. After you call the release function, the instance can
+   * be unloaded again when it is idle.
+   */
   keepAlive(): Promise<() => void> {
     return Promise.resolve(this.#instance.keepAlive());
   }

@@ -40,14 +40,20 @@ export interface HostOptions {
   slots?: number;
   /** Additional values for `this.env` in every agent. */
   env?: object;
-  /** The default argument for `onStart`. A caller that wakes the instance can pass different props. */
+  /**
+   * The default argument for `onStart`. To override the default, pass `props` to the `getAgentByName` call that loads
+   * the instance.
+   */
   props?: unknown;
   /**
-   * Runs before any data is sent to a new client. If the guard returns a 4xx response, the close code is 4000 plus the
-   * HTTP status. For example, status 403 becomes close code 4403.
+   * Runs before any data is sent to a new client. If this function returns a 4xx response, the WebSocket is closed with
+   * a code of 4000 plus the HTTP status. For example, status 403 becomes close code 4403.
    */
   onBeforeConnect?: Guard;
-  /** Runs before `onRequest`, except for requests made through a stub. */
+  /**
+   * Checks each HTTP request before `onRequest` runs. Requests that your own code sends with `Stub.fetch` skip this
+   * check.
+   */
   onBeforeRequest?: Guard;
 }
 
@@ -63,7 +69,10 @@ export interface Declared {
 
 /** Connects this process to Muster and runs agent instances. Call `host` to create a host. */
 export class Host<C extends Classes = Classes> {
-  /** The object that agents see as `this.env`. It contains the environment variables and a namespace for each class. */
+  /**
+   * The object that agents see as `this.env`. It contains the environment variables and, for each hosted class, a
+   * `Namespace` object that gives access to the instances of that class.
+   */
   readonly env: { [Name in keyof C]: Namespace<InstanceType<C[Name]>> } & Record<string, unknown>;
   /** @internal */
   readonly tunnels: Tunnels;

@@ -7,7 +7,9 @@ export function kebab(name: string): string {
   return dashed.replace(/^-/, "").replaceAll("_", "-").replace(/-$/, "");
 }
 
-/** The equivalent of a Durable Object id. In Muster, the id contains only the instance name. */
+/**
+ * Identifies an instance, like a Durable Object id on Cloudflare. In Muster, the id contains only the instance name.
+ */
 export class AgentId {
   constructor(readonly name: string) {}
 

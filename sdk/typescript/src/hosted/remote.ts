@@ -36,7 +36,10 @@ export type Stub<T = Untyped> = {
 
 /** The options of `getAgentByName` and of a namespace's methods. */
 export interface StubOptions {
-  /** The argument that is passed to `onStart` whenever this stub wakes the instance. */
+  /**
+   * The argument that is passed to `onStart` whenever a call through the returned `Stub` loads the instance into
+   * memory.
+   */
   props?: unknown;
   /**
    * The retry options that apply if no host starts the instance within 25 seconds. By default, the call is not retried.
@@ -68,14 +71,14 @@ export class Namespace<T = Untyped> {
     return new AgentId(randomUUID());
   }
 
-  /** Returns a stub for the instance with this id. */
+  /** Returns a `Stub`, which is a proxy for calling the methods of the instance with this id. */
   get(id: AgentId, options?: StubOptions): Stub<T> {
     return this.getByName(id.name, options);
   }
 
   /**
-   * Returns a stub for the instance with this name. Unlike `getAgentByName`, this method does not wake the instance
-   * until you call the stub.
+   * Returns a `Stub`, which is a proxy for calling the methods of the named instance. The instance is not loaded until
+   * you call one of its methods. To load the instance immediately, use `getAgentByName`.
    */
   getByName(name: string, { props }: StubOptions = {}): Stub<T> {
     const ask = (question: Question) => this.ask({ name, props, ...question });
@@ -146,8 +149,9 @@ function namespaceOf<T>(given: Namespace<T> | string): Namespace<T> {
 }
 
 /**
- * Wakes an instance, and resolves to its stub after `onStart` has run. To specify the class, pass a namespace from
- * `env` or the name of any class in your account.
+ * Loads an instance into memory and waits for its `onStart` hook. Resolves to a `Stub`, which is a proxy for calling
+ * the instance's methods. The `agent` argument specifies the class. Pass a `Namespace` such as `env.Counter`, or the
+ * name of any class in your account.
  */
 export async function getAgentByName<T = Untyped>(
   agent: Namespace<T> | string,

@@ -137,8 +137,8 @@ function withSteer<Message extends UIMessage>(
 }
 
 /**
- * Keeps a chat in sync with Muster. Pass the result of `useChat(chatOptions(client, …))`. The hook returns that result,
- * extended with the members of `LiveChat`.
+ * Keeps a chat in sync with Muster. Pass the result of `useChat(chatOptions(client, …))`. The hook returns everything
+ * that `useChat` returns, plus the members of `LiveChat`.
  */
 export function useLiveChat<Message extends UIMessage, Helpers>(
   client: UserClient,

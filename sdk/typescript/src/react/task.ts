@@ -154,8 +154,8 @@ export class Follower {
 }
 
 /**
- * Returns the live progress of a task. The task must belong to the user, or be a descendant of such a task. In
- * `useChat`, the id of an assistant message is also its task id.
+ * Returns the live progress of a task. The task or one of its ancestors must belong to the end user. To follow the task
+ * that writes an assistant message in `useChat`, pass the message's id as `id`.
  */
 export function useTask(client: UserClient, id: string | null | undefined): LiveTask {
   const follow = useCallback(

@@ -45,7 +45,7 @@ export interface TestServerOptions {
 
 /** The options of `TestServer.serve`. */
 export interface ServeOptions {
-  /** Runs the worker as this agent instead of the default test agent. */
+  /** Runs the worker as this agent instead of the default worker agent. */
   agent?: TestAgent;
   /** Maps capability names to mock handlers. */
   children?: Record<string, Handler>;
@@ -62,7 +62,7 @@ export interface RunOptions extends SubmitOptions {
   answers?: unknown[] | ((question: Question) => unknown);
   /**
    * Maps each event name to a list of event bodies. Whenever the task or a child task waits for an event, the test
-   * server sends the next body from the list. If no body is left, the wait times out.
+   * server sends the next body from the list. If the list is used up, the task's wait for the event times out.
    */
   events?: Record<string, unknown[]>;
 }
@@ -131,7 +131,10 @@ export class TestServer {
   /** Environment variables with the node's URL and keys. Pass them to any subprocess that your test starts. */
   readonly env: Record<string, string>;
   readonly client: Client;
-  /** The id of the default test agent. `serve` runs workers as this agent unless you pass a different agent. */
+  /**
+   * The id of the default worker agent, which the test server creates. `serve` runs workers as this agent unless you
+   * pass a different agent.
+   */
   readonly workerId: string;
   readonly #node: TemporaryNode;
   readonly #timeoutMs: number;
@@ -198,22 +201,22 @@ export class TestServer {
   }
 
   /**
-   * Credits the amount to the default test agent, which pays for the child tasks of your handlers. Also credits the
-   * same amount to `client`.
+   * Adds the amount to the balances of both the default worker agent and the agent of `client`. The worker agent needs
+   * money if your handlers submit child tasks that have a price.
    */
   async fund(amount: Amount): Promise<void> {
     for (const id of [this.workerId, await ownId(this.#api)]) await this.#ledger.adjust(id, toMicros(amount));
   }
 
   /**
-   * Returns the available balance of an agent as a decimal string. Omit `agent` to get the balance of the default test
-   * agent.
+   * Returns the available balance of an agent as a decimal string. Omit `agent` to get the balance of the default
+   * worker agent.
    */
   async balance(agent?: TestAgent): Promise<string> {
     return toDecimal((await this.#ledger.read()).get(agent?.id ?? this.workerId)?.available ?? 0n);
   }
 
-  /** Creates a team that consists of the default test agent and the given agents. */
+  /** Creates a team that consists of the default worker agent and the given agents. */
   team(name: string, ...agents: TestAgent[]): Promise<Team> {
     return new Client({ url: this.url, key: this.#workerKey }).createTeam(name, agents);
   }
@@ -290,9 +293,9 @@ export class TestServer {
   /**
    * Tests that a handler produces the same outcome after a crash.
    *
-   * This method first runs the task normally. It then runs the task once more for each operation, and simulates a crash
-   * at that operation. The test fails if a run has a different outcome, changes the balances differently, or leaves
-   * money in escrow.
+   * This method first runs the task normally. The method then repeats the task several times. Each repetition simulates
+   * a worker crash at a different operation of the handler, such as a step. The test fails if a run has a different
+   * outcome, changes the balances differently, or leaves money in escrow.
    *
    * Balances are reset between runs, so the final balances reflect a single run. If you pass `conversation`, each
    * additional run uses a separate conversation named `<conversation>-crash-<number>`.

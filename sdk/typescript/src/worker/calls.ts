@@ -28,10 +28,14 @@ const RECORD_CHARS = 600;
 
 /** The options of a child task. */
 export interface CallOptions extends TaskOptions {
-  /** Identifies this call in a replay. By default, a call is identified by its target and input. */
+  /**
+   * An id that a replay uses to find the child task that this call already created. By default, the replay finds the
+   * child by its target and input.
+   */
   id?: string;
   /**
-   * Copies the child task's output to this task's stream as the child writes it. Only `task.call` accepts this option.
+   * Copies the child task's output to the parent task's stream as the child writes it. Only `task.call` accepts this
+   * option.
    */
   stream?: boolean | undefined;
 }

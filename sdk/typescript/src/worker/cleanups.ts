@@ -25,8 +25,9 @@ export interface Cleanup {
 }
 
 /**
- * The outcome of the original task, which is passed to the cleanup tasks that it registered with `defer`. If the
- * original task's content was deleted, `output` and `error` are null.
+ * Describes how a task ended. If a task registers a cleanup task with `defer`, the cleanup handler receives this
+ * description of the original task in `task.outcome`. If the original task's content was deleted, `output` and `error`
+ * are null.
  */
 export interface TaskOutcome {
   taskId: string;

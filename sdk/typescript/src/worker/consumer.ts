@@ -56,18 +56,22 @@ export interface HandlerOptions {
   /** The maximum number of tasks that the handler runs at the same time. The default is 10. */
   slots?: number;
   /**
-   * The version of the handler. A task is pinned to this version when it records its first step. After that, a worker
-   * can continue the task only if it has the same version or lists that version in `continues`.
+   * The version of the handler. When a task records its first step, Muster stores this version with the task. A handler
+   * with a different version can continue the task only if `continues` lists the stored version.
    */
   version?: number;
-  /** Lets this handler continue tasks that are pinned to the listed versions. */
+  /**
+   * The other versions whose tasks this handler can continue. For example, a handler with
+   * `{ version: 2, continues: [1] }` also continues tasks that started on version 1.
+   */
   continues?: number[];
   /** The time limit for each attempt. An attempt that takes longer fails with `TimedOut` and counts as a failed try. */
   timeoutMs?: number;
   /**
-   * Runs a resumed task or the next turn on the same worker as before, if that worker is connected. With `true`, the
-   * task waits up to 30 seconds for that worker. A number sets the wait in milliseconds, up to one hour. After the
-   * wait, any worker can claim the task. `task.moved` is true if the task runs on a different worker.
+   * Set this option if the handler relies on local data, such as files. A parked task then resumes on the same worker,
+   * and a conversation's next turn also goes to that worker. The option applies only while the worker is connected.
+   * With `true`, the task waits up to 30 seconds for that worker. A number sets the wait in milliseconds, up to one
+   * hour. After the wait, any worker can claim the task. `task.moved` is true if the task runs on a different worker.
    */
   sticky?: boolean | number | undefined;
 }

@@ -16,7 +16,10 @@ const SHORT_WAIT_MS = 2_000;
 /** How often a step asks again while other branches keep its task from being parked. */
 const POLL_MS = 5_000;
 
-/** Maps meter names to amounts. Entries whose amount is `undefined` or `null` are ignored. */
+/**
+ * An amount for each kind of usage, as in `{ tokens: 1840 }`. Entries whose amount is `undefined` or `null` are
+ * ignored.
+ */
 export type UsedAmounts = Readonly<Record<string, Amount | null | undefined>>;
 
 export async function use(attempt: Attempt, amounts: UsedAmounts): Promise<void> {

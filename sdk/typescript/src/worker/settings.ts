@@ -21,8 +21,8 @@ export interface WorkerOptions extends ConnectionOptions {
    */
   signingKey?: string | undefined;
   /**
-   * Identifies the worker in the list of a task's attempts. Muster also uses the name to route `sticky` tasks. The
-   * default is `MUSTER_WORKER_NAME`, or `host:pid` if that is not set.
+   * Identifies the worker in the list of a task's attempts. If a handler has the `sticky` option, Muster also uses the
+   * name to send a task back to the same worker. The default is `MUSTER_WORKER_NAME`, or `host:pid` if that is not set.
    */
   name?: string | undefined;
   /**

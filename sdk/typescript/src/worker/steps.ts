@@ -34,7 +34,8 @@ const BACKOFF_MS_MAX = 600_000;
 export interface StepOptions {
   name: string;
   /**
-   * Distinguishes steps that have the same name. Set an id if those steps can start in a different order in each run.
+   * Distinguishes steps that have the same name. A replay must match each step to its recorded result. Set an id if
+   * steps with the same name can start in a varying order, and their arguments do not tell them apart.
    */
   id?: string | number;
   /** The previous name of a renamed step. A replay reuses a result that was recorded under that name. */

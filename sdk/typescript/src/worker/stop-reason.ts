@@ -1,8 +1,8 @@
 // Why a handler is interrupted, and how the server's messages map to that.
 
 /**
- * The reason why a handler is being stopped. After `parked` or `shutdown`, the task continues in a new attempt. `lost`
- * means that the attempt ended for a reason that no other value covers, such as an expired claim.
+ * The reason why a handler is being stopped. After `parked` or `shutdown`, the task continues in a new attempt. The
+ * value `lost` covers all remaining cases in which the task is taken away from the worker, such as an expired claim.
  */
 export type StopReason = "parked" | "cancelled" | "timed_out" | "deadline" | "shutdown" | "lost";
 

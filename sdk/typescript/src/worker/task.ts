@@ -92,7 +92,8 @@ export interface WorkerTask<Input = Json> {
   /** The id of the end user that the task belongs to. */
   user: string | null;
   /**
-   * The claims in the end user's token. The end user cannot forge these values, so you can use them for authorization.
+   * The custom values (`claims`) that your backend put in the end user's token. The end user cannot forge these values,
+   * so you can use them for authorization.
    */
   claims: Fields;
   /** The custom metadata that the client attached to the task. */
@@ -102,8 +103,8 @@ export interface WorkerTask<Input = Json> {
   /** The name of the conversation, if this task is a conversation turn. */
   conversation: string | null;
   /**
-   * True if the message of this turn is an instruction. An instruction comes from your code and is hidden from the end
-   * user.
+   * True if this turn's message is hidden from the end user. Your code sends hidden messages with
+   * `Conversation.instruct`, `task.post` or a schedule.
    */
   isInstruction: boolean;
   /** The name of the schedule that started this task, and the scheduled start time. */
@@ -115,8 +116,8 @@ export interface WorkerTask<Input = Json> {
   /** The price that the client pays when the task completes, as a decimal string. */
   price: string | null;
   /**
-   * The maximum total that this task can `charge`, as a decimal string. For a retried task, earlier charges are already
-   * subtracted.
+   * The maximum total that this task can `charge`, as a decimal string. In a retry, the value is the amount that
+   * remains. For example, if the limit was 5 and the failed task charged 2, the retry can charge 3.
    */
   upTo: string | null;
   /**
@@ -129,8 +130,8 @@ export interface WorkerTask<Input = Json> {
   /** Aborted when the task is cancelled, parked or taken over by another worker. */
   signal: AbortSignal;
   /**
-   * The reason why `signal` was aborted, or null if it has not been aborted. The value changes during the run, so do
-   * not destructure it in advance.
+   * The reason why `signal` was aborted, or null if it has not been aborted. Read `task.stopReason` at the moment when
+   * you need it, because a copy made at the start of the handler stays null.
    */
   readonly stopReason: StopReason | null;
   /**
@@ -138,7 +139,10 @@ export interface WorkerTask<Input = Json> {
    * earlier run may be missing.
    */
   moved: boolean;
-  /** In a cleanup handler, this is the outcome of the task that called `defer`. */
+  /**
+   * Set only in a cleanup task, which another task registered with `defer`. The value contains the status of that other
+   * task, and its result or error.
+   */
   outcome: TaskOutcome | null;
   /** Appends text to the task's output stream. The call waits only if the send buffer is full. */
   write: (text: string | null | undefined) => Promise<void>;
@@ -174,7 +178,8 @@ export interface WorkerTask<Input = Json> {
    */
   fileUrl: (file: FileLike, options?: FileUrlOptions) => Promise<string>;
   /**
-   * Returns the most recent state that a completed earlier turn saved with `keep`. Returns `{}` if no state was saved.
+   * Returns the value that was last saved with `keep` in this conversation. Only earlier turns that completed
+   * successfully are considered. Returns `{}` if no state was saved.
    */
   state: <State = Fields>(name?: string) => Promise<Partial<State>>;
   /** Saves a JSON value that later turns can read with `state`. The value is stored only if this turn completes. */
@@ -215,22 +220,25 @@ export interface WorkerTask<Input = Json> {
    */
   use: (amounts: UsedAmounts) => Promise<void>;
   /**
-   * Waits until the rules allow the given usage, and then records that usage.
+   * Waits until your rate limits allow the task to use the given amounts, such as 1,000 tokens. The amounts are then
+   * recorded as used. You define rate limits with `Client.rule`.
    *
    * Call this method at the start of a step. A long wait parks the task, and the step then runs again from its
    * beginning.
    */
   acquire: (amounts: UsedAmounts) => Promise<void>;
   /**
-   * Returns an abort signal for the current step. The signal is aborted when `signal` is aborted, when the step times
-   * out, or when the step loses a race. Call this method inside a step.
+   * Returns an abort signal for the current step. The returned signal is aborted when the step times out or
+   * `task.signal` is aborted. Inside `task.race`, it is also aborted when another branch finishes first. Call this
+   * method inside a step.
    */
   stepSignal: () => AbortSignal;
   /**
    * Asks a person for approval, and returns true if the person approves.
    *
-   * To request approval for an existing tool call, pass its id as `call`. Otherwise, this method writes a tool call
-   * part to represent the request.
+   * If the approval is for a tool call that you have already written to the stream, pass the tool call's id as `call`.
+   * If you omit `call`, this method writes a new `tool_call` part to the stream, and attaches the approval to that
+   * part.
    *
    * ```ts
    * worker.task("refund", async (task) => {
@@ -337,10 +345,11 @@ export interface WorkerTask<Input = Json> {
     (capability: string, input?: unknown, options?: DeferOptions): Promise<Cleanup>;
   };
   /**
-   * Adds a turn to a conversation. The end user sees the answer, but not the instruction.
+   * Starts a conversation turn with a message that is hidden from the end user. The `instruction` argument is that
+   * message, such as "Tell the user that the report is ready". The end user sees only the answer.
    *
-   * By default, the turn goes to the conversation of this task or of its root task. Pass `conversation` to choose a
-   * different conversation.
+   * By default, the turn is added to this task's conversation. A child task uses the conversation of its top-level
+   * ancestor. Pass `conversation` to choose a different conversation.
    */
   post: {
     <In extends Schema, Out extends Schema>(
@@ -350,8 +359,8 @@ export interface WorkerTask<Input = Json> {
     (instruction: unknown, options?: PostOptions & { target?: string }): Promise<void>;
   };
   /**
-   * Sets the title of the conversation that this task or its root task belongs to. Surrounding whitespace is removed,
-   * and the title is truncated to 200 characters.
+   * Sets the title of this task's conversation. A child task uses the conversation of its top-level ancestor.
+   * Surrounding whitespace is removed, and the title is truncated to 200 characters.
    */
   setTitle: (title: string) => Promise<void>;
   /**
@@ -372,8 +381,10 @@ export interface WorkerTask<Input = Json> {
   /** Deletes a schedule of this task's end user, and returns whether the schedule existed. */
   deleteSchedule: (name: string) => Promise<boolean>;
   /**
-   * Runs several branches concurrently, and returns the name and result of the first branch to finish. Muster cancels
-   * the questions, child tasks and sleeps of the losing branches.
+   * Runs several named operations concurrently, and returns the name and result of the first to finish. Each operation
+   * is called a branch. For example, one branch can wait for an approval while another branch sleeps for an hour. When
+   * the first branch finishes, Muster cancels any questions, child tasks and sleeps that the other branches are waiting
+   * for.
    */
   race: <Branches extends Record<string, () => unknown>>(
     branches: Branches,
@@ -435,7 +446,8 @@ export interface WorkerTask<Input = Json> {
    */
   send: (agent: AgentTarget, type: string, payload?: unknown) => Promise<string>;
   /**
-   * Publishes data to a realtime channel. The worker's agent must be bound to the app that owns the channel.
+   * Publishes data to a realtime channel. Each channel belongs to an app. Before you publish, give the worker's agent
+   * access to that app with the command `muster app bind`.
    *
    * If the channel does not store history, a worker crash can cause the data to be published twice.
    */
@@ -468,7 +480,7 @@ export interface WorkerTask<Input = Json> {
     settings?: VoteOptions,
   ) => Promise<Option | null>;
   /**
-   * Charges the task's client, and pays the amount to this agent. A replay does not charge again.
+   * Transfers the amount from the task's client to the worker's agent. A replay does not charge again.
    *
    * The client sets the maximum total with the `up_to` option. Throws `Fatal` if the charge would exceed that maximum.
    *

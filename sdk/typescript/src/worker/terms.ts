@@ -15,8 +15,8 @@ const BARGAINING_SLOTS = 10;
 /** The options of `worker.task`, including the pricing options. */
 export interface CapabilityOptions extends HandlerOptions {
   /**
-   * In the marketplace: the price of each task. The handler accepts a task only if it has this amount in escrow or has
-   * a negotiated agreement.
+   * In the marketplace: the price of each task. The buyer must put this amount in escrow, or negotiate a deal first.
+   * Otherwise, the handler does not accept the task.
    */
   price?: Amount | undefined;
   /**
@@ -24,7 +24,10 @@ export interface CapabilityOptions extends HandlerOptions {
    * option requires a signing key.
    */
   floor?: Amount | undefined;
-  /** In the marketplace: if true, the worker accepts handoffs for this capability and runs them as ordinary tasks. */
+  /**
+   * In the marketplace: another agent can offer this agent a task by sending a `task_handoff` message. If this option
+   * is true, the worker accepts those offers for this capability, and runs them as ordinary tasks.
+   */
   handoffs?: boolean | undefined;
 }
 

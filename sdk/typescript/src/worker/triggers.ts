@@ -21,8 +21,8 @@ export interface OfferInput {
   /** The amount that the buyer offered. */
   amount: string;
   /**
-   * The price that applies if you accept. It is the average of this offer and your latest offer. If you have not made
-   * an offer yet, it equals `amount`.
+   * The price that the buyer will pay if you accept. The price is the average of the buyer's offer and your latest
+   * offer. If you have not made an offer yet, `price` equals `amount`.
    */
   price: string;
   terms: Fields;

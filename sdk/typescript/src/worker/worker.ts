@@ -166,8 +166,8 @@ export class Worker {
   }
 
   /**
-   * Registers a function that wraps every run of a handler and every try of a step. Middleware is not called for steps
-   * whose results are replayed. The first middleware that you register is the outermost.
+   * Registers a function that wraps every run of a handler and every try of a step. During a replay, middleware is not
+   * called for steps that have already finished. The first middleware that you register is the outermost.
    */
   middleware(middleware: Middleware): this {
     if (typeof middleware !== "function")
@@ -221,7 +221,7 @@ export class Worker {
   /**
    * Starts a graceful shutdown.
    *
-   * The worker stops claiming tasks, and returns each running task to the queue before its next step. When
+   * The worker stops claiming tasks. Each running task finishes its current step, and then goes back to the queue. When
    * `drainTimeoutMs` expires or you call `stop` again, the remaining handlers are interrupted. They then have five
    * seconds to clean up.
    */

@@ -15,7 +15,7 @@ T = TypeVar("T")
 StopReason = Literal["parked", "cancelled", "timed_out", "deadline", "shutdown", "lost"]
 """The reason why a handler is being interrupted.
 
-`lost` means that the worker lost its claim on the task for a reason that no other value covers.
+The value `lost` covers all remaining cases in which the task is taken away from the worker, such as an expired claim.
 """
 
 # How long an interrupted handler keeps its slot and its process for its `finally` blocks.

@@ -59,9 +59,12 @@ class AsyncTaskHandle(Generic[Output]):
 
         Each part has a sequence number, `seq`. Raises `TaskFailed` if the task fails or is cancelled.
 
-        If you receive a `restart` part, discard the earlier parts whose `seq` is greater than its `keep_seq`. Keep
-        any `wait` and `answer` parts. If the `restart` part has `restored` set, the server was restored from a
-        backup, and you must discard all earlier parts.
+        A `restart` part means that some earlier output is no longer valid, for example because a worker died. Discard
+        the parts that you have received with a `seq` greater than the restart's `keep_seq`, except for parts of type
+        `wait` or `answer`.
+
+        If the restart's `restored` field is true, the server was restored from a backup. In that case, discard all
+        earlier parts.
         """
         stored_seq = 0
         yielded_seq = 0
@@ -162,7 +165,8 @@ class AsyncTaskHandle(Generic[Output]):
     async def send(self, text: str) -> None:
         """Sends a steering message, which is additional user input for a running task.
 
-        If the task has unanswered `ask` questions, the text answers the first question instead.
+        If the handler is waiting in `task.ask`, the text is used as the answer to the first unanswered question
+        instead.
         """
         body = {"content": text, "idempotency_key": uuid.uuid4().hex}
         await self._api.request("POST", f"{self._path}/messages", body)
@@ -178,7 +182,8 @@ class AsyncTaskHandle(Generic[Output]):
     async def cancel(self, *, descendants: bool = False) -> None:
         """Cancels the task and its unfinished child tasks.
 
-        Set `descendants` to also cancel background tasks that were started by children that have already completed.
+        A child that has already completed may have left its own children running in the background. Set `descendants`
+        to cancel those tasks too.
         """
         body = without_none(descendants=descendants or None, idempotency_key=uuid.uuid4().hex)
         await self._api.request("POST", f"{self._path}/cancel", body)
@@ -194,15 +199,19 @@ class AsyncTaskHandle(Generic[Output]):
         return AsyncTaskHandle(self._api, task["id"], task_type=self._task_type)
 
     async def usage(self) -> Object:
-        """Returns the task's usage as `{own, tree, steps, budget}`. The amounts are decimal strings."""
+        """Returns the task's usage as `{own, tree, steps, budget}`.
+
+        `own` is the usage of this task alone, `tree` includes its descendants, and `steps` lists the usage by step
+        name. The amounts are decimal strings.
+        """
         return dict(await self._api.request("GET", f"{path_of('tasks', self.id)}/usage"))
 
     async def set_budget(self, budget: Amounts) -> None:
-        """Sets new budget limits for the given meters, such as `cost`. The limits of other meters do not change."""
+        """Changes the task's budget, as in `{"cost": "2.00"}`. Limits that you omit do not change."""
         await self._api.request("PUT", f"{self._path}/budget", {"budget": to_json(dict(budget))})
 
     async def steps(self) -> list[Object]:
-        """Returns the steps, questions, calls and sleeps that the task has recorded so far.
+        """Returns the steps, questions, child task calls and sleeps that the task has recorded so far.
 
         Their results are not included.
         """
@@ -245,8 +254,8 @@ class AsyncConversation:
     ) -> AsyncTaskHandle:
         """Sends a message as a new turn, and returns the handle of that turn's task.
 
-        The message can be a string, an object with a `parts` list, or a typed input. The default target is the target
-        of the previous turn.
+        The message can be a string, an object with a `parts` list, or a value of the input type that the target
+        declares. If you omit `target`, the message goes to the same capability or agent as the previous turn.
         """
         return await self._add_turn("message", message, target, options)
 
@@ -291,7 +300,7 @@ class AsyncConversation:
     async def history(self, *, files: HistoryFiles = "content") -> History:
         """Returns the messages that the end user can see.
 
-        Hidden instructions are omitted, but their answers are included.
+        Hidden messages, such as those sent with `instruct`, are omitted. The answers to hidden messages are included.
         """
         attachments = Attachments(Transfers(self._api), files)
         turns = await self._turns("reference")
@@ -365,7 +374,8 @@ class AsyncClient(MarketplaceClient):
     ) -> AsyncTaskHandle:
         """Submits a task and returns its handle.
 
-        The target can be a capability name, an agent, a deal, a `TaskType` or a typed handler.
+        The target can be a capability name, an agent, a deal, a `TaskType`, or a registered handler function whose
+        input has a declared type.
         """
         name, task_type, given, *_ = callee_of(target, options)
         if conversation is not None:
@@ -378,7 +388,8 @@ class AsyncClient(MarketplaceClient):
     def task(self, id: str, target: Typed[Input, Output] | None = None) -> AsyncTaskHandle[Output]:
         """Returns a handle for an existing task.
 
-        Pass a typed `target` to convert the result to the target's output type.
+        To convert the task's JSON result to its declared output type, pass the `TaskType` or the handler function as
+        `target`.
         """
         return AsyncTaskHandle(self._api, id, task_type=resolve(target)[1] if target else None)
 
@@ -441,7 +452,9 @@ class AsyncClient(MarketplaceClient):
         return await self._api.items("/api/v1/tasks", limit, **query, descendants=descendants or None)
 
     async def questions(self, **filter: Unpack[QuestionFilter]) -> list[OpenQuestion]:
-        """Returns the unanswered questions that are addressed to your staff (the `owner`).
+        """Returns the unanswered questions that your staff must answer.
+
+        A handler asks your staff, instead of the end user, by setting `to` to "owner".
 
         The list covers this client's tasks and their descendants, newest task first.
         """
@@ -471,7 +484,7 @@ class AsyncClient(MarketplaceClient):
     async def notify(self, tags: Tags, name: str, body: Any = None, *, key: str | None = None) -> int:
         """Sends an event to this client's tasks that have the given tags, and returns the number of recipients.
 
-        Only tasks that are unfinished or waiting for a retry receive the event.
+        The event goes only to open tasks, and to failed tasks that have not been retried yet.
 
         Pass an idempotency `key` to make the call safe to repeat. If a task rejects the event, the call continues
         with the remaining tasks and then raises `Conflict`.
@@ -506,10 +519,10 @@ class AsyncClient(MarketplaceClient):
     ) -> Object:
         """Creates or replaces a schedule, and returns the schedule with its upcoming run times (`next_times`).
 
-        Replacing a schedule without changing its timing does not move the next run.
+        If you replace a schedule and keep the same timing options, the time of the next run stays the same.
 
-        If you pass `conversation`, each run adds a turn to that conversation. The input becomes the turn's
-        instruction, which the end user does not see.
+        If you pass `conversation`, each run adds a turn to that conversation. The input becomes the turn's message.
+        The end user sees the answer, but not the message.
         """
         body = schedule_request(target, input, conversation, options)
         return await declare(self._api, path_of("schedules", name), body, user)
@@ -527,7 +540,7 @@ class AsyncClient(MarketplaceClient):
         return dict(await self._api.request("GET", path_of("schedules", name), external_client=user))
 
     async def pause_schedule(self, name: str, *, user: str | None = None) -> Object:
-        """Pauses a schedule. The schedule stays paused even if you declare it again."""
+        """Pauses a schedule. The schedule stays paused even if you call `schedule` again with the same name."""
         return await self._set_paused(name, user, {"paused": True})
 
     async def resume_schedule(self, name: str, *, user: str | None = None) -> Object:
@@ -553,7 +566,8 @@ class AsyncClient(MarketplaceClient):
     async def usage(self, **query: Unpack[UsageQuery]) -> list[Object]:
         """Returns usage totals for the account that owns this client.
 
-        Each total has the form `{at, value, amounts}`.
+        Each total has the form `{at, value, amounts}`. `at` is the start of the period, `value` is the value of the
+        tag that you grouped by, and `amounts` contains the usage.
         """
         fields = selection.fields_of(query, UsageQuery.__optional_keys__)
         return list(await self._api.request("GET", "/api/v1/usage", **fields))

@@ -21,9 +21,9 @@ class RuleLimits(TypedDict, total=False):
     Further submissions are rejected with `open_limit_reached`.
     """
     use: Amounts
-    """The maximum usage per period for each meter, such as `tokens`.
+    """The maximum usage in each period, as in `{"tokens": 100000}`.
 
-    The built-in meter `tasks` counts how many tasks start.
+    To limit how many tasks can start in each period, use the key `tasks`.
     """
 
 
@@ -42,14 +42,21 @@ class Rule(RuleLimits, total=False):
     time_zone: str | tzinfo
     """The time zone that determines when a day or month starts, such as `Europe/Berlin`."""
     then: Literal["wait", "fail", "ask"]
-    """Turns the `use` limits into a budget.
+    """Specifies whether tasks wait, fail or ask for approval after they reach a limit in `use`.
 
-    When the budget is spent, tasks wait, fail or ask for approval, depending on this value.
+    With this option, the limit is a budget for the period. Without this option, the limit is a rate limit.
     """
     fair: bool
-    """If true, queued tasks are dispatched in round-robin order across the values of the `per` tag."""
+    """If true, the queue alternates between the groups of tasks that `per` defines.
+
+    For example, if `per` is "org", organisations take turns, so a large backlog in one organisation does not block
+    the others.
+    """
     exceptions: Mapping[str, RuleLimits]
-    """Overrides the limits for specific values of the `per` tag."""
+    """Sets different limits for specific tag values.
+
+    For example, if `per` is "org", `{"acme": {"running": 20}}` lets 20 tasks with the tag `org=acme` run at once.
+    """
 
 
 def rule_request(rule: Rule) -> Object:
@@ -73,5 +80,8 @@ class UsageQuery(TypedDict, total=False):
     """Groups the totals by hour or by day."""
     tags: Tags
     since: date | timedelta | str
-    """The start of the time range. A string can contain a date, or an age such as `2h`. The default is 30 days ago."""
+    """The start of the time range.
+
+    A string can be a date, or a duration such as "2h", which means two hours ago. The default is 30 days ago.
+    """
     before: date | timedelta | str

@@ -20,7 +20,8 @@ BulkAction = Literal["retry", "cancel", "answer"]
 class QuestionFilter(TypedDict, total=False):
     """Filters questions by the properties of the task that asked them.
 
-    Time fields also accept a string with a date, or with an age such as `2h`.
+    `created_after` and `created_before` also accept a date string, or a duration such as "2h", which means two hours
+    ago.
     """
 
     capability: str
@@ -38,8 +39,8 @@ class _QuestionDetails(TypedDict, total=False):
     extra: Object
     """Additional fields, including protocol-specific fields.
 
-    A request for more budget contains `{"budget": {"total": ..., "more": ...}}`. Both values map meter names to
-    decimal strings.
+    A request for more budget contains `{"budget": {"total": ..., "more": ...}}`. `total` is the current budget, and
+    `more` is the requested increase. Both have the form `{"cost": "2.00"}`.
     """
 
 
@@ -55,7 +56,7 @@ class OpenQuestion(_QuestionDetails):
     task_id: str
     """The id of the task that asked the question.
 
-    The fields `capability`, `external_client`, `tags` and `created_at` also describe this task.
+    The fields `capability`, `external_client`, `tags` and `created_at` also describe the task, not the question.
     """
     capability: str
     external_client: str | None
@@ -64,7 +65,11 @@ class OpenQuestion(_QuestionDetails):
 
 
 class TaskFilter(TypedDict, total=False):
-    """The filters for selecting tasks. Time fields also accept a string with a date, or with an age such as `2h`."""
+    """The filters for selecting tasks.
+
+    `created_after` and `created_before` also accept a date string, or a duration such as "2h", which means two hours
+    ago.
+    """
 
     capability: str
     created_after: date | timedelta | str

@@ -26,9 +26,9 @@ class ModelUsage:
     input_tokens: int
     output_tokens: int
     cached_tokens: int = 0
-    """The part of `input_tokens` that the provider read from its prompt cache."""
+    """The part of `input_tokens` that the model provider read from its prompt cache."""
     cache_write_tokens: int = 0
-    """The part of `input_tokens` that the provider wrote to its prompt cache."""
+    """The part of `input_tokens` that the model provider wrote to its prompt cache."""
     reasoning_tokens: int = 0
     """The part of `output_tokens` that the model used for reasoning."""
 

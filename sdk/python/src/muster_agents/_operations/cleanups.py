@@ -25,7 +25,11 @@ With `unsuccessful`, the cleanup runs only if the original task fails or is canc
 
 @dataclass(frozen=True)
 class TaskOutcome:
-    """The outcome of the original task, which is passed to the cleanup tasks that it registered with `defer`."""
+    """Describes how a task ended.
+
+    If a task registers a cleanup task with `defer`, the cleanup handler receives this description of the original
+    task in `task.outcome`.
+    """
 
     task_id: str
     status: Literal["completed", "failed", "cancelled"]

@@ -16,7 +16,7 @@ from .steps import Step, StepRun, Work
 
 
 class Winner(NamedTuple):
-    """The name and the result of the branch that finished first in a race."""
+    """The name and the result of the operation that finished first in a call to `task.race`."""
 
     name: str
     value: Any

@@ -39,7 +39,8 @@ class Step:
     id: str | int | None = None
     """Distinguishes steps that have the same name.
 
-    Set an id if those steps can start in a different order in each run.
+    A replay must match each step to its recorded result. Set an id if steps with the same name can start in a varying
+    order, and their arguments do not tell them apart.
     """
     formerly: str | None = None
     """The previous name of a renamed step. A replay reuses a result that was recorded under that name."""

@@ -38,7 +38,8 @@ class TaskFile(_Described, total=False):
 class StoredFile(_Described):
     """An uploaded file.
 
-    Its `url` has the form `muster:file:<id>`. You can use this value directly as a `file` part.
+    Its `url` has the form `muster:file:<id>`. To write the file to a task's stream, pass this whole object to
+    `task.part`.
     """
 
     id: str

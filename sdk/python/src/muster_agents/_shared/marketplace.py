@@ -17,7 +17,7 @@ class AgentSummary(TypedDict):
     base_price: str
     """The advertised price of the agent.
 
-    Unless the owner sets this price, it is the highest price among the agent's handlers.
+    The agent's owner can set this price. The default is the highest `price` option of any of the agent's handlers.
     """
     reputation: float
     online: bool
@@ -28,7 +28,11 @@ class DiscoveredAgent(AgentSummary):
     """A result of `discover`."""
 
     capability: str
-    """The capability that you searched for. Tasks and negotiations with this agent use this capability by default."""
+    """The capability that you searched for.
+
+    If you pass this search result as the target of a task or a negotiation, the library requests this capability by
+    default.
+    """
 
 
 class AgentFilter(TypedDict, total=False):
@@ -85,7 +89,11 @@ class Balance(TypedDict):
 
     available: str
     escrow: str
-    """The amount that is reserved in escrow for the agent's unfinished tasks and open payment channels."""
+    """The amount that is reserved in escrow.
+
+    It covers the agent's unfinished tasks, and any deposits that the agent has made for a series of small payments to
+    another agent (a payment channel).
+    """
     total: str
     currency: str
 

@@ -16,19 +16,22 @@ Tags = Mapping[str, str | int]
 Amount = int | float | str | Decimal
 """A non-negative decimal number."""
 Amounts = Mapping[str, Amount]
-"""Maps meter names to amounts, as in `{"cost": "0.50"}`. A meter is a named usage counter."""
+"""An amount for each kind of usage, as in `{"cost": "0.50", "tokens": 1000}`. Each kind of usage is called a meter."""
 
 
 class _Common(TypedDict, total=False):
     agents: Sequence[str] | None
-    """In the marketplace: restricts the task to these agents. The agents must also be in the `audience`."""
+    """In the marketplace: only the listed agents can claim the task.
+
+    The `audience` option must also allow those agents.
+    """
     audience: str | None
     """In the marketplace: specifies which agents can claim the task.
 
     Use `owner` (the default) for your own agents, `anybody` for all agents, or a team id.
     """
     budget: Amounts | None
-    """The usage limit for each meter, such as `cost`. The task and all its descendants share this budget."""
+    """The maximum usage of the task, as in `{"cost": "0.50"}`. The task and all its descendants share this budget."""
     capability: str | None
     """The capability to request when the target is an agent."""
     deadline_ms: int | None
@@ -39,7 +42,7 @@ class _Common(TypedDict, total=False):
     delay_ms: int | None
     """The delay before the task can start, in milliseconds. The maximum is 30 days."""
     external_client: str | None
-    """The id of the task's end user. This is the name of the `user` option in the REST API."""
+    """The id of the task's end user. `external_client` is the REST API's name for the library's `user` option."""
     if_spent: Literal["wait", "fail", "ask"] | None
     """Specifies whether the task waits, fails or asks for approval when its `budget` is spent.
 
@@ -51,7 +54,9 @@ class _Common(TypedDict, total=False):
     If you submit the same key again, Muster returns the existing task instead of creating a new task.
     """
     lease_ms: int | None
-    """A worker that uses the REST API loses the task if it sends no request for this many milliseconds.
+    """The inactivity timeout for workers that use the REST API, in milliseconds.
+
+    If the worker sends no request for this long, its claim on the task expires.
 
     The default is one minute.
     """
@@ -69,11 +74,17 @@ class _Common(TypedDict, total=False):
     Muster moves this amount from the client into escrow, and pays the provider when the task completes.
     """
     priority: str | None
-    """`urgent`, `normal` (the default) or `idle`. The priority affects only the order among your own tasks."""
+    """`urgent`, `normal` (the default) or `idle`.
+
+    The priority determines which of your queued tasks runs first. It does not move your tasks ahead of anyone else's
+    tasks.
+    """
     provider_agent_id: str | None
     """Sends the task directly to this agent. This is equivalent to passing the agent id as the target."""
     quiet_ms: int | None
-    """A worker that uses a WebSocket loses the task if the task has no activity for this many milliseconds.
+    """The inactivity timeout for workers that use a WebSocket, in milliseconds.
+
+    If the worker sends nothing about the task for this long, its claim on the task expires.
 
     The default is 10 minutes.
     """
@@ -84,14 +95,16 @@ class _Common(TypedDict, total=False):
     tags: Tags | None
     """Key-value labels for filters and rules. Child tasks and retries inherit the tags."""
     tries_max: int | None
-    """The task fails after this many failed or lost attempts in total.
+    """The total number of tries that the task has.
 
-    If you omit this option, the limit is 3 and the count resets after each completed step.
+    A try is used up when the handler fails or the worker is lost. If you omit this option, the task has three tries,
+    and gets all three back whenever a step completes.
     """
     user_budget_max: Amounts | None
-    """The highest budget that the end user can approve for each meter.
+    """Lets the end user approve budget increases up to this total, as in `{"cost": "2.00"}`.
 
-    Requests for a higher budget go to the owner.
+    A task requests an increase when its budget is spent and `if_spent` is "ask". Your staff must approve any increase
+    beyond this total.
     """
 
 
@@ -108,7 +121,7 @@ class TaskOptions(_WithFiles, total=False):
     parent_task_id: str | None
     """Creates the task as a child of the given task. Your agent must be working on that parent task."""
     stream: bool | None
-    """Copies the child task's output to this task's stream as the child writes it.
+    """Copies the child task's output to the parent task's stream as the child writes it.
 
     Only `task.call` accepts this option.
     """
@@ -125,20 +138,23 @@ class TurnOptions(_WithFiles, total=False):
     context: Sequence[Object] | None
     """Earlier messages to import into the conversation, each in the form `{role, parts}`.
 
-    This option is allowed only if the turn has no previous turn.
+    This option is allowed only in a turn that starts the conversation, or restarts it from the beginning.
     """
     if_busy: str | None
     """Specifies what happens if another turn has not ended yet: `queue` (the default), `interrupt` or `reject`."""
     previous_task_id: str | None
-    """The id of the turn after which the conversation continues.
+    """The id of the turn that the new turn should follow.
 
-    Use this option to regenerate an answer or edit a message. Pass `None` to restart the conversation from the
-    beginning.
+    Use this option to regenerate an answer or edit a message. For example, to replace the third turn, pass the id of
+    the second turn. Pass `None` to restart the conversation from the beginning.
     """
 
 
 class SubmitOptions(TaskOptions, TurnOptions):
-    """The options of `submit`. The options from `TurnOptions` that apply only to turns require a `conversation`."""
+    """The options of `submit`.
+
+    To use `context`, `if_busy` or `previous_task_id`, you must also pass `conversation`.
+    """
 
 
 class ScheduleOptions(_Common, total=False):
@@ -160,11 +176,12 @@ class ScheduleOptions(_Common, total=False):
     A date means midnight at the start of that day. Dates and naive datetimes require a `time_zone`.
     """
     after: Duration | None
-    """Runs once after this delay. Declaring the schedule again restarts the delay."""
+    """Runs once after this delay. Calling `schedule` again with the same name restarts the delay."""
     latest: Duration | None
-    """Limits how long repeated declarations can postpone an `after` schedule.
+    """The longest time for which a run can be postponed.
 
-    The limit is measured from the first declaration.
+    Each call to `schedule` restarts the `after` delay, so frequent calls could postpone the run forever. With
+    `latest="5m"`, the run becomes due at most five minutes after the first call.
     """
     time_zone: str | tzinfo | None
     """The time zone for `cron` and `at`. Pass a `ZoneInfo` or a name such as "Europe/Berlin". The default is UTC."""
@@ -173,7 +190,7 @@ class ScheduleOptions(_Common, total=False):
     if_busy: Literal["skip", "queue", "interrupt"] | None
     """Specifies what happens when a run is due while the task of the previous run is still unfinished."""
     late: Duration | None
-    """The maximum time by which a run can start late, for example after an outage."""
+    """Muster skips a run that is overdue by more than this duration, for example after an outage."""
     spread: Duration | None
     """Delays each run by up to this duration, so that many schedules do not start at once.
 

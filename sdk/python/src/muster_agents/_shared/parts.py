@@ -10,9 +10,13 @@ from .values import Object
 
 class _Common(TypedDict, total=False):
     done: bool | None
-    """Marks the part as complete, so later parts are not appended to it."""
+    """Marks the last fragment of a part that is streamed in fragments. Any later output starts a new part."""
     parent: str | None
-    """Set if a sub-agent wrote this part. The value is the id of the `task` part that represents the sub-agent."""
+    """Present if this output comes from delegated work, such as a nested AI agent.
+
+    The stream announces delegated work with a part of type `task`, and `parent` contains the `id` of that
+    announcement.
+    """
     extra: Object | None
     """Additional fields for a specific protocol, such as the AI SDK protocol."""
     seq: int
@@ -78,7 +82,8 @@ class _FileFields(_WithOptionalId, total=False):
     file_id: str
     """The id of the stored file.
 
-    This field is set when `url` has been replaced with the file content or with a signed URL.
+    Normally, `url` contains this id. When the library replaces `url` with the file's content or a signed URL, the
+    library puts the id in this field.
     """
     size: int
 
@@ -110,7 +115,7 @@ class _TaskFields(_Common, total=False):
 
 
 class TaskPart(_TaskFields):
-    """The status of a sub-agent or a child task."""
+    """The status of delegated work, such as a child task or a nested AI agent."""
 
     type: Literal["task"]
     id: str
@@ -159,8 +164,8 @@ class _AnswerFields(_WithOptionalId, total=False):
 class AnswerPart(_AnswerFields):
     """The answer to a question.
 
-    `by` is `client` if a client answered, or `default` if the default answer was used. Only the server writes this
-    part.
+    The field `by` contains "client" if a client answered, or "default" if the default answer was used. Only the
+    server writes this part.
     """
 
     type: Literal["answer"]
@@ -211,7 +216,7 @@ class FieldOfAKnownPart:
 
 
 UntypedPart = Mapping[str, FieldOfAKnownPart]
-"""Matches a value of type `dict[str, Any]`.
+"""Lets you pass a variable of type `dict[str, Any]` to `task.part`.
 
-Dict literals do not match this type, so type checkers validate them as `WorkerPart`.
+If you pass a dict literal instead, your type checker still checks the literal's fields against `WorkerPart`.
 """

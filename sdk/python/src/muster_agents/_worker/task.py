@@ -89,9 +89,9 @@ class Task(TaskFields):
 
         Set `after` to a turn id to get only the later turns. Set `last` to limit the number of earlier turns.
 
-        By default, the history includes up to 20 MiB of file content, starting with the newest file. Each remaining
-        file is replaced with a short text note. With `files="reference"`, no content is loaded. With `files="url"`,
-        images, PDFs and audio files are included as signed URLs.
+        By default, the history includes up to 20 MiB of file content, starting with the newest file. A file that does
+        not fit within that limit is replaced with a short text note. With `files="reference"`, no content is loaded.
+        With `files="url"`, images, PDFs and audio files are included as signed URLs.
         """
         attachments = Attachments(transfers_of(self._attempt), files)
         turns = await read_turns(self._attempt, attachments, after=after, last=last)
@@ -132,7 +132,9 @@ class Task(TaskFields):
         return await transfers_of(self._attempt).url(file, expires_in)
 
     async def state(self, name: str = "") -> Any:
-        """Returns the most recent state that a completed earlier turn saved with `keep`.
+        """Returns the value that was last saved with `keep` in this conversation.
+
+        Only earlier turns that completed successfully are considered.
 
         Returns `{}` if no state was saved.
         """
@@ -188,7 +190,9 @@ class Task(TaskFields):
         await meters.use(self._attempt, amounts)
 
     async def acquire(self, **amounts: Amount | None) -> None:
-        """Waits until the rules allow the given usage, and then records that usage.
+        """Waits until your rate limits allow the task to use the given amounts, such as 1,000 tokens.
+
+        The amounts are then recorded as used. You define rate limits with `Client.rule`.
 
         Call this method at the start of a step. A long wait parks the task, and the step then runs again from its
         beginning.
@@ -216,8 +220,9 @@ class Task(TaskFields):
     ) -> bool:
         """Asks a person for approval, and returns True if the person approves.
 
-        To request approval for an existing tool call, pass its id as `call`. Otherwise, this method writes a tool
-        call part to represent the request.
+        If the approval is for a tool call that you have already written to the stream, pass the tool call's id as
+        `call`. If you omit `call`, this method writes a new `tool_call` part to the stream, and attaches the approval
+        to that part.
 
         The question expires after `timeout`, which is 7 days by default. The method then returns `default`. If you
         did not pass `default`, the task fails.
@@ -383,15 +388,18 @@ class Task(TaskFields):
         conversation: str | None = None,
         **options: Unpack[TurnOptions],
     ) -> None:
-        """Adds a turn to a conversation. The end user sees the answer, but not the instruction.
+        """Starts a conversation turn with a message that is hidden from the end user.
 
-        By default, the turn goes to the conversation of this task or of its root task. Pass `conversation` to choose
-        a different conversation.
+        The `instruction` argument is that message, such as "Tell the user that the report is ready". The end user
+        sees only the answer.
+
+        By default, the turn is added to this task's conversation. A child task uses the conversation of its top-level
+        ancestor. Pass `conversation` to choose a different conversation.
         """
         await background.post(self._attempt, instruction, target, conversation, options)
 
     async def set_title(self, title: str) -> None:
-        """Sets the title of the conversation that this task or its root task belongs to.
+        """Sets the title of this task's conversation. A child task uses the conversation of its top-level ancestor.
 
         Surrounding whitespace is removed, and the title is truncated to 200 characters.
         """
@@ -424,9 +432,13 @@ class Task(TaskFields):
     async def race(
         self, id: str | None = None, /, **branches: Coroutine[Any, Any, Any] | Callable[[], Any]
     ) -> Winner:
-        """Runs several branches concurrently, and returns the name and result of the first branch to finish.
+        """Runs several named operations concurrently, and returns the name and result of the first to finish.
 
-        Muster cancels the questions, child tasks and sleeps of the losing branches.
+        Each operation is called a branch. For example, one branch can wait for an approval while another branch
+        sleeps for an hour.
+
+        When the first branch finishes, Muster cancels any questions, child tasks and sleeps that the other branches
+        are waiting for.
         """
         try:
             if not branches or not all(
@@ -513,7 +525,10 @@ class Task(TaskFields):
         return await messaging.send(self._attempt, agent, type, payload)
 
     async def publish(self, channel: str, data: Any) -> None:
-        """Publishes data to a realtime channel. The worker's agent must be bound to the app that owns the channel.
+        """Publishes data to a realtime channel.
+
+        Each channel belongs to an app. Before you publish, give the worker's agent access to that app with the
+        command `muster app bind`.
 
         If the channel does not store history, a worker crash can cause the data to be published twice.
         """
@@ -552,11 +567,11 @@ class Task(TaskFields):
         return await votes.vote(self._attempt, team, question, options, timeout)
 
     async def charge(self, amount: Amount) -> None:
-        """Charges the task's client, and pays the amount to this agent. A replay does not charge again.
+        """Transfers the amount from the task's client to the worker's agent. A replay does not charge again.
 
         The client sets the maximum total with the `up_to` option. Raises `InvalidRequest` if the charge would exceed
-        that maximum. If the amount can vary between runs, compute it in a step before you charge it. No money moves
-        if this agent is also the client.
+        that maximum. If the amount can vary between runs, compute it in a step before you charge it. If the worker's
+        own agent submitted the task, no money is transferred.
 
         ```python
         @worker.task("count-words")

@@ -33,7 +33,7 @@ class TaskFields:
         self.user: str | None = attempt.task["external_client"]
         """The id of the end user that the task belongs to."""
         self.claims: Object = attempt.task.get("claims") or {}
-        """The claims in the end user's token.
+        """The custom values (`claims`) that your backend put in the end user's token.
 
         The end user cannot forge these values, so you can use them for authorization.
         """
@@ -44,9 +44,9 @@ class TaskFields:
         self.conversation: str | None = attempt.conversation
         """The name of the conversation, if this task is a conversation turn."""
         self.is_instruction: bool = attempt.task.get("is_instruction", False)
-        """True if the message of this turn is an instruction.
+        """True if this turn's message is hidden from the end user.
 
-        An instruction comes from your code and is hidden from the end user.
+        Your code sends hidden messages with `Conversation.instruct`, `task.post` or a schedule.
         """
         by = attempt.task.get("schedule")
         self.scheduled_by: ScheduledBy | None = ScheduledBy(by["name"], time_of(by["due_at"])) if by else None
@@ -58,7 +58,8 @@ class TaskFields:
         self.up_to: str | None = attempt.task.get("up_to")
         """The maximum total that this task can `charge`, as a decimal string.
 
-        For a retried task, earlier charges are already subtracted.
+        In a retry, the value is the amount that remains. For example, if the limit was 5 and the failed task charged
+        2, the retry can charge 3.
         """
         trigger = attempt.task.get("trigger", {})
         self.sender: str | None = trigger.get("from_agent_id")
@@ -74,7 +75,10 @@ class TaskFields:
         In that case, local files from the earlier run may be missing.
         """
         self.outcome: TaskOutcome | None = outcome_of(attempt)
-        """In a cleanup handler, this is the outcome of the task that called `defer`."""
+        """Set only in a cleanup task, which another task registered with `defer`.
+
+        The value contains the status of that other task, and its result or error.
+        """
 
     @functools.cached_property
     def files(self) -> list[TaskFile]:

@@ -89,11 +89,13 @@ class Worker:
     By default, the worker reads `MUSTER_URL` and `MUSTER_KEY` from the environment or from `./.env`. `key` can also
     be a function that returns a key.
 
-    When the worker shuts down, it returns each task to the queue before the task's next step. `drain_timeout` limits
-    how long the worker waits for running steps. `MUSTER_DRAIN_SECONDS` overrides that option.
+    During a shutdown, the worker lets each task finish its current step, and then returns the task to the queue so
+    that another worker can continue it. `drain_timeout` limits how long the worker waits for running steps. The
+    environment variable `MUSTER_DRAIN_SECONDS` overrides `drain_timeout`.
 
-    `name` identifies the worker in the list of a task's attempts. Muster also uses the name to route `sticky` tasks.
-    The default is `MUSTER_WORKER_NAME`, or the host name and process id if that is not set.
+    `name` identifies the worker in the list of a task's attempts. If a handler has the `sticky` option, Muster also
+    uses the name to send a task back to the same worker. The default is `MUSTER_WORKER_NAME`, or the host name and
+    process id if that is not set.
 
     Set `probe_port` or `MUSTER_PROBE_PORT` to serve the health probes `GET /ready` and `GET /live`.
 
@@ -171,21 +173,25 @@ class Worker:
         """Registers the decorated function as the handler of a capability.
 
         The worker runs up to `slots` tasks of this capability at the same time. If the handler has a required second
-        parameter, that parameter receives the validated input. The types come from a `TaskType` or from the handler's
-        annotations.
+        parameter, that parameter receives the validated input. To declare the input and output types, pass a
+        `TaskType` or add type annotations to the handler.
 
-        A task is pinned to the handler's `version` when it records its first step. After that, a worker can continue
-        the task only if it has the same version or lists that version in `continues`.
+        When a task records its first step, Muster stores the handler's `version` with the task. A handler with a
+        different version can continue the task only if `continues` lists the stored version. For example, a handler
+        with `version=2, continues=[1]` also continues tasks that started on version 1.
 
         An attempt that takes longer than `timeout` fails with `TimedOut` and counts as a failed try.
 
-        If you set `price`, a task must have that amount in escrow or have a negotiated agreement. If you also set
-        `floor`, the worker negotiates automatically and never agrees to less than `floor`. Set `handoffs` to accept
-        work that other agents hand off to this agent.
+        Set `price` to charge for each task. The buyer must then put that amount in escrow, or negotiate a deal first.
+        If you also set `floor`, the worker negotiates automatically and never agrees to less than `floor`.
 
-        Set `sticky` to run a resumed task or the next turn on the same worker as before. If that worker is connected,
-        the task waits for it for up to 30 seconds. Pass a duration to change that limit. `task.moved` is true if the
-        task runs on a different worker.
+        Another agent can offer this agent a task by sending a `task_handoff` message. Set `handoffs` to accept those
+        tasks automatically.
+
+        Set `sticky` if the handler relies on local data, such as files. A parked task then resumes on the same
+        worker, and a conversation's next turn also goes to that worker. If the worker is connected but busy, the task
+        waits up to 30 seconds before another worker can claim it. To change the waiting time, set `sticky` to a
+        duration. `task.moved` is true if the task runs on a different worker.
 
         ```python
         @worker.task("shout", slots=5)
@@ -241,10 +247,10 @@ class Worker:
         The special type "vote" handles team votes. `task.text` contains the question. Return one of `task.options`,
         or return None to abstain.
 
-        The special type "offer" handles price offers. `task.input` contains the buyer's `amount` and `terms`. It also
-        contains the `price` that applies if you accept. Return True to accept, False or None to reject, or an amount
-        to make a counter-offer. If the buyer accepts your counter-offer, the price is the average of the last two
-        offers.
+        The special type "offer" handles price offers. `task.input` contains the buyer's `amount` and `terms`.
+        `task.input` also contains `price`, which is the amount that the buyer will pay if you accept. Return True to
+        accept, False or None to reject, or an amount to make a counter-offer. If the buyer accepts your
+        counter-offer, the price is the average of the last two offers.
 
         ```python
         @worker.on("note")
@@ -278,9 +284,11 @@ class Worker:
     def middleware(self, function: M) -> M:
         """Registers an `async def function(call, next)` that wraps every run of a handler and every try of a step.
 
-        The function must await `next()`. The first middleware that you register is the outermost. Middleware is not
-        called for steps whose results are replayed. When a task is parked or cancelled, `except Exception` does not
-        catch the interruption.
+        The function must await `next()`. The first middleware that you register is the outermost. During a replay,
+        middleware is not called for steps that have already finished.
+
+        An `except Exception` block around `next()` catches failures only. The block does not run when the task is
+        parked or cancelled.
         """
         self._middleware.append(function)
         return function
@@ -308,8 +316,8 @@ class Worker:
     def stop(self) -> None:
         """Starts a graceful shutdown.
 
-        The worker stops claiming tasks, and returns each running task to the queue before its next step. When
-        `drain_timeout` expires or you call `stop` again, the worker returns the remaining tasks immediately.
+        The worker stops claiming tasks. Each running task finishes its current step, and then goes back to the queue.
+        When `drain_timeout` expires or you call `stop` again, the worker returns the remaining tasks immediately.
         """
         self._is_stopping = True
         # At once, since the loop may start a step before it sees the request.

@@ -47,7 +47,8 @@ async def run(
     """Runs a graph durably, and returns the same value as `graph.ainvoke`.
 
     By default, the graph receives the new messages of the conversation as `messages`. Muster replaces the graph's
-    checkpointer, and saves the graph state for the next turn. `memory` is the name of that saved state.
+    checkpointer, and saves the graph state for the next turn. The `memory` option sets the name under which this data
+    is saved.
 
     With `stream=False`, text is written only after the graph has finished. With `approvals=False`, requests from
     `HumanInTheLoopMiddleware` become ordinary questions instead of approvals. `cost` is a function that returns the

@@ -26,7 +26,7 @@ async def steering(state: Any, runtime: Any = None) -> dict[str, Any]:
     """A graph node that appends the task's new steering messages to `messages`, combined into one user message.
 
     Add this node before the node that calls the model. If you use `create_agent`, pass `before_model(steering)` as
-    the first middleware. The node does nothing when the graph runs outside `run`.
+    the first middleware. The graph node has an effect only if you start the graph with this module's `run` function.
     """
     take = node_steering.get()
     message = await take() if take else None

@@ -61,10 +61,11 @@ async def run(
     """Runs an agent durably, and returns its final output.
 
     The agent receives the conversation history unless you pass `input`. Other `options` are passed to `Runner.run`.
-    The default `context` is the task.
+    If you omit `context`, the Muster task is passed as `context`.
 
-    Muster saves the items of this run for the next turn. `memory` is the name of that saved state. With
-    `use_last_agent`, the next turn starts with the agent that gave the last answer.
+    Muster saves the run's messages, tool calls and other items for the next turn. The `memory` option sets the name
+    under which this data is saved. If one OpenAI agent hands the conversation to another and `use_last_agent` is
+    true, the next turn starts with the agent that answered last.
 
     `approver` specifies who can approve tool calls. `cost` is a function that returns the cost of a model request.
     Set `steering` to pass new steering messages to the model before each request.

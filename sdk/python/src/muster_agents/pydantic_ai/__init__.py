@@ -74,9 +74,10 @@ async def run(
     """Runs an agent durably, and returns its output.
 
     The agent receives the conversation history unless you pass `prompt` or `message_history`. Other `options` are
-    passed to `agent.run`. The default `deps` is the task.
+    passed to `agent.run`. If you omit `deps`, the Muster task is passed as `deps`.
 
-    Muster saves the agent's messages for the next turn. `memory` is the name of that saved state.
+    Muster saves the agent's messages for the next turn. The `memory` option sets the name under which this data is
+    saved.
 
     `approver` specifies who can approve tool calls. `cost` is a function that returns the cost of a model request.
     Set `steering` to pass new steering messages to the model before each request.

@@ -67,8 +67,8 @@ class RunOptions(SubmitOptions, total=False):
     events: Mapping[str, Sequence[Any]]
     """Maps each event name to a list of event bodies.
 
-    Whenever the task or a child task waits for an event, the test server sends the next body from the list. If no
-    body is left, the wait times out.
+    Whenever the task or a child task waits for an event, the test server sends the next body from the list. If the
+    list is used up, the task's wait for the event times out.
     """
 
 
@@ -147,13 +147,16 @@ class TestServer:
 
     @property
     def worker_id(self) -> str:
-        """The id of the default test agent. `serve` runs workers as this agent unless you pass a different agent."""
+        """The id of the default worker agent, which the test server creates.
+
+        `serve` runs workers as this agent unless you pass a different agent.
+        """
         return self._market.id_of(self._keys["MUSTER_KEY"])
 
     def agent(self, name: str, balance: Amount = 0, *, did: str | None = None) -> TestAgent:
         """Creates an agent in a separate account, with the given balance and a signing key.
 
-        The new agent can discover and hire the default test agent.
+        The new agent can discover and hire the default worker agent.
         """
         self._market.open_to_everybody(self._keys["MUSTER_KEY"])
         agent = self._market.add_agent(name, did)
@@ -161,9 +164,9 @@ class TestServer:
         return agent
 
     def fund(self, amount: Amount) -> None:
-        """Credits the amount to the default test agent, which pays for the child tasks of your handlers.
+        """Adds the amount to the balances of both the default worker agent and the agent of `client`.
 
-        Also credits the same amount to `client`.
+        The worker agent needs money if your handlers submit child tasks that have a price.
         """
         for key in {self._keys["MUSTER_KEY"], self._keys["MUSTER_CLIENT_KEY"]}:
             self._market.credit(self._market.id_of(key), micros_of(amount, "amount", ValueError))
@@ -171,14 +174,14 @@ class TestServer:
     def balance(self, agent: TestAgent | None = None) -> str:
         """Returns the available balance of an agent as a decimal string.
 
-        Omit `agent` to get the balance of the default test agent.
+        Omit `agent` to get the balance of the default worker agent.
         """
         return (agent.client if agent else self._market.client(self._keys["MUSTER_KEY"])).balance()[
             "available"
         ]
 
     def team(self, name: str, *agents: TestAgent) -> Team:
-        """Creates a team that consists of the default test agent and the given agents."""
+        """Creates a team that consists of the default worker agent and the given agents."""
         return self._market.client(self._keys["MUSTER_KEY"]).create_team(name, [agent.id for agent in agents])
 
     def serve(
@@ -191,7 +194,7 @@ class TestServer:
     ) -> None:
         """Starts a worker's handlers, and returns when they are online.
 
-        The worker runs as the default test agent unless you pass `agent`. `children` maps capability names to mock
+        The worker runs as the default worker agent unless you pass `agent`. `children` maps capability names to mock
         handlers. `steps` maps step names to mock functions.
         """
         serving = TestWorker(agent.env if agent else self._keys, self._controls, steps or {})
@@ -227,7 +230,8 @@ class TestServer:
         `answers` is a list of answers in order, or a function that returns the answer to a question.
 
         `events` maps each event name to a list of event bodies. Whenever the task or a child task waits for an event,
-        the test server sends the next body from the list. If no body is left, the wait times out.
+        the test server sends the next body from the list. If the list is used up, the task's wait for the event times
+        out.
         """
         events = {name: _bodies(name, bodies) for name, bodies in options.pop("events", {}).items()}
         return self._finish(
@@ -278,9 +282,9 @@ class TestServer:
     ) -> Outcome:
         """Tests that a handler produces the same outcome after a crash.
 
-        This method first runs the task normally. It then runs the task once more for each operation, and simulates a
-        crash at that operation. The test fails if a run has a different outcome, changes the balances differently, or
-        leaves money in escrow.
+        This method first runs the task normally. The method then repeats the task several times. Each repetition
+        simulates a worker crash at a different operation of the handler, such as a step. The test fails if a run has
+        a different outcome, changes the balances differently, or leaves money in escrow.
 
         Balances are reset between runs, so the final balances reflect a single run. If you pass `conversation`, each
         additional run uses a separate conversation named `<conversation>-crash-<number>`.

@@ -13,7 +13,8 @@ export type SqlRow = Record<string, SqlValue>;
 export class SqlCursor<Row = SqlRow> implements IterableIterator<Row> {
   readonly columnNames: string[];
   /**
-   * The estimated number of rows read. The estimate counts rows that were returned or were scanned without an index.
+   * The estimated number of rows read. The estimate is based on the rows that the query returned and the rows that
+   * SQLite visited in full table scans.
    */
   readonly rowsRead: number;
   /** The number of rows written, excluding index entries. */
