@@ -272,7 +272,7 @@ async fn serve_metrics(app: Arc<App>, socket: TcpListener, stop: CancellationTok
     });
     let router = axum::Router::new().route("/metrics", metrics.clone()).route("/metrics/", metrics);
     if let Err(error) = axum::serve(socket, router).with_graceful_shutdown(stop.cancelled_owned()).await {
-        tracing::error!(%error, "the metrics endpoint has stopped");
+        tracing::error!(%error, "the metrics endpoint has stopped. Restart the node to serve metrics again");
     }
 }
 

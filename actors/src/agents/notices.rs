@@ -260,7 +260,10 @@ impl Notices {
 
     fn read_soon(&self, reading: Reading) {
         if self.reading.try_send(reading).is_err() {
-            tracing::error!("too many cache invalidations from other nodes; some agent records are stale");
+            tracing::error!(
+                "too many changes were reported by other nodes at once, so this node's cached \
+             copies of some agent records are stale"
+            );
         }
     }
 

@@ -143,7 +143,7 @@ impl Requests {
         if !answering.notify_owner(Visit::Ask(number, Box::new(inquiry))) {
             self.handle_part(
                 number,
-                Part::Failed(Failure::Moved, "the agent's node cannot be reached".into()),
+                Part::Failed(Failure::Moved, "the agent's node cannot be reached. Retry later".into()),
             );
         }
         answering

@@ -116,7 +116,12 @@ impl Listener for Peer {
                 return;
             }
             // The client reconnects and resubscribes from its last seq.
-            phoenix::ERROR => return self.close(CloseCode::Disconnected, "a channel has failed"),
+            phoenix::ERROR => {
+                return self.close(
+                    CloseCode::Disconnected,
+                    "a server error interrupted one of this connection's channels. Reconnect",
+                );
+            }
             phoenix::PRESENCE_STATE | phoenix::PRESENCE_DIFF if channel.name.is_empty() => return,
             phoenix::PRESENCE_STATE => {
                 vec![channel.online.get_or_insert_default().begin(&channel.name, own, heard.payload)]
@@ -151,7 +156,7 @@ impl Listener for Peer {
     /// draining node closes the peer itself.
     fn ended(&self) {
         if self.is_there() && !self.realtime.core.is_draining() {
-            self.close(CloseCode::Disconnected, "the connection to the node has ended");
+            self.close(CloseCode::Disconnected, "the connection to the node has ended. Reconnect");
         }
     }
 }

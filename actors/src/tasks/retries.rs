@@ -93,7 +93,8 @@ impl Retries {
             Err(error) => return Err(error.into()),
         };
         let message = format!(
-            "is missing. The task was already retried as {id}, which {reason}. Set `from` to the first step to run again"
+            "is missing. The request needs the `from` field, because the task was already \
+             retried as {id}, which {reason}. Set `from` to the first step to run again"
         );
         Err(Refusal::field(ErrorCode::InvalidPayload, "from", message))
     }

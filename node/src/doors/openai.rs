@@ -125,7 +125,8 @@ async fn answer(client: &Client, request: &Request, id: TaskId) -> Result<(Start
     if answers.is_empty() || matches!(task.status, TaskStatus::Failed | TaskStatus::Cancelled) {
         return Err(Refusal::saying(
             ErrorCode::TaskNotActive,
-            "the task is not waiting for these tool results",
+            "the task is not waiting for these tool results. Check that each tool_call_id \
+             comes from the latest response",
         ));
     }
     let is_trusted = client.party.end_user().is_none();
@@ -139,7 +140,11 @@ async fn answer(client: &Client, request: &Request, id: TaskId) -> Result<(Start
         if !task.status.is_final() {
             client.cancel(id).await?;
         }
-        return Err(Refusal::saying(ErrorCode::TaskNotActive, "these tool results belong to another task"));
+        return Err(Refusal::saying(
+            ErrorCode::TaskNotActive,
+            "these tool results belong to another task. Check that each tool_call_id comes from \
+         the latest response",
+        ));
     }
     let answered = client.answer(id, answers, Some((OPENAI, &request.options))).await?;
     Ok((Start { answered, ..start }, after_seq))

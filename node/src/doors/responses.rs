@@ -131,7 +131,10 @@ impl Client {
     async fn task_with_output(&self, id: TaskId) -> Result<Task, Refusal> {
         let task = self.task(id).await?;
         if task.turn_of().is_none() && self.has_expired_chunks(&task) {
-            return Err(Refusal::saying(ErrorCode::NotFound, "the response has expired"));
+            return Err(Refusal::saying(
+                ErrorCode::NotFound,
+                "the response has expired. Create a new response",
+            ));
         }
         Ok(task)
     }

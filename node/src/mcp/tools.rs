@@ -211,7 +211,11 @@ impl AgentTools {
             .ok_or_else(|| ErrorData::internal_error("the request has no authenticated caller", None))?;
         let session_agent = self.session.lock().as_ref().map(|session| session.agent);
         if session_agent.is_some_and(|agent| caller.principal.agent != Some(agent)) {
-            return Err(ErrorData::invalid_params("this MCP session belongs to another agent", None));
+            return Err(ErrorData::invalid_params(
+                "this MCP session belongs to another agent. Start a new MCP session with your \
+             own credential",
+                None,
+            ));
         }
         Ok(caller)
     }

@@ -197,7 +197,7 @@ fn uri_of(pairs: &[Pair<'_>]) -> Result<Uri, Refusal> {
     let pairs: Vec<String> =
         pairs.iter().map(|pair| format!("{}={}", encoded(pair.name), encoded(&pair.value))).collect();
     let uri = format!("/?{}", pairs.join("&")).parse::<Uri>();
-    uri.map_err(|_| Refusal::invalid("the query string is too long"))
+    uri.map_err(|_| Refusal::invalid("the query string is too long. Send fewer or shorter parameters"))
 }
 
 fn encoded(text: &str) -> PercentEncode<'_> {

@@ -161,9 +161,9 @@ impl SqlStore {
     fn read_with<'a>(&'a self, permits: &'a Semaphore, statements: Statements) -> Execution<'a> {
         Box::pin(async move {
             let waiting = metrics::pool_wait(tokio::time::timeout(self.permit_timeout, permits.acquire()));
-            let _permit = waiting
-                .await
-                .map_err(|_| StoreError::Unavailable("too many slow queries are running".into()))?;
+            let _permit = waiting.await.map_err(|_| {
+                StoreError::Unavailable("too many slow queries are running. Retry later".into())
+            })?;
             self.database.read(statements).await
         })
     }

@@ -56,8 +56,9 @@ pub enum Refusal {
     OurName { name: SmolStr },
     /// A later process of that name is known.
     #[error(
-        "{key} started earlier than a known process with the same name (incarnation {known}). Check for \
-         duplicate node names, or a clock that was set back"
+        "{key} started earlier than a known process with the same name (which started at \
+         {known}), so the cluster rejected it as outdated. Either two nodes share a name, or \
+         the clock was set back before a restart. Check cluster.node and the clock"
     )]
     Older { key: NodeKey, known: u64 },
     /// The peer limit is reached.

@@ -269,7 +269,9 @@ impl<'de> Visitor<'de> for Object {
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
         while let Some((name, value)) = map.next_entry()? {
             if self.0.len() == ITEMS_MAX {
-                return Err(A::Error::custom("too many fields"));
+                return Err(A::Error::custom(
+                    "too many fields in one JSON object. Send an object with fewer fields",
+                ));
             }
             self.0.insert(name, value);
         }
@@ -295,7 +297,7 @@ impl<'de> Visitor<'de> for Objects {
     fn visit_seq<A: SeqAccess<'de>>(mut self, mut list: A) -> Result<Self, A::Error> {
         while let Some(item) = list.next_element()? {
             if self.0.len() == ITEMS_MAX {
-                return Err(A::Error::custom("too many items"));
+                return Err(A::Error::custom("too many items in one JSON list. Send a shorter list"));
             }
             self.0.push(item);
         }

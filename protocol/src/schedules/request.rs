@@ -104,7 +104,11 @@ impl ScheduleRequest {
         let timing = self.timing(now)?;
         let latest_at = self.latest_at(now)?;
         let task = self.task.ok_or_else(|| {
-            invalid("task", "is missing. Specify the task to run, such as {\"capability\": \"digest\"}")
+            invalid(
+                "task",
+                "is missing. Set the `task` field to the task to run, such as {\"capability\": \
+             \"digest\"}",
+            )
         })?;
         check_document(&task, "task", limit!(limits, schedule_task_bytes_max))?;
         let definition = Definition {

@@ -138,9 +138,10 @@ impl BulkRequest {
             (ActionName::Retry | ActionName::Cancel, ..) => {
                 Err(invalid("action", "must be \"answer\" when `question` or `value` is set"))
             }
-            (ActionName::Answer, None, _) => {
-                Err(invalid("question", "is missing. Specify the id of the question to answer"))
-            }
+            (ActionName::Answer, None, _) => Err(invalid(
+                "question",
+                "is missing. Set the `question` field to the id of the question to answer",
+            )),
             (ActionName::Answer, _, None) => Err(invalid("value", "is missing")),
             (ActionName::Answer, Some(question), value) => {
                 Ok(Action::Answer(Box::new(Answer { question, value, ..Answer::default() })))

@@ -221,8 +221,9 @@ pub struct CleanupView {
 pub fn check_none_submitted(cleanups: &[CleanupView]) -> Result<(), Refusal> {
     let Some(cleanup) = cleanups.iter().find(|cleanup| cleanup.task_id.is_some()) else { return Ok(()) };
     let message = format!(
-        "is missing: the cleanup '{}' was submitted when the original task ended, and may have undone \
-         earlier steps. Set `from` to the first step to run again",
+        "is missing: the cleanup '{}' was submitted when the original task ended, and may \
+         have undone earlier steps. Set the retry's `from` field to the first step to run \
+         again",
         cleanup.capability
     );
     Err(misfit("from", message))

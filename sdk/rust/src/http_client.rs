@@ -87,7 +87,8 @@ impl HttpClient {
     /// For a program, which should fail at its start if the URL or the key is malformed. Trusts the system's certificates.
     pub(crate) fn checked(url: &str, key: &str) -> Result<Self, Error> {
         let client = Self::without_key(url)?;
-        bearer(key.trim()).map_err(|_| Error::new("the key contains invalid characters"))?;
+        bearer(key.trim())
+            .map_err(|_| Error::new("the key contains invalid characters. Copy the key again"))?;
         Ok(client.with_token(key.trim()))
     }
 

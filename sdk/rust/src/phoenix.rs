@@ -19,7 +19,7 @@ const HEARTBEAT_AFTER: Duration = Duration::from_secs(3);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Unread events of a [`Join`]. Later ones are dropped, so that a caller who only pushes still gets replies.
 const UNREAD_EVENTS_MAX: usize = 1_024;
-const GONE: &str = "the socket is gone";
+const GONE: &str = "the WebSocket connection to Muster has closed. Connect again";
 
 /// The pushes of one connection. Each has somebody waiting for its reply, which bounds them.
 #[derive(Default)]

@@ -104,7 +104,11 @@ async function startFile(options: Options, file: string): Promise<Started> {
   const exported = await loadFile(file);
   if (!exported) {
     if (!options.config)
-      console.error(`muster-agents: ${file} uses Cloudflare's own classes, so it runs as a Cloudflare project`);
+      console.error(
+        `muster-agents: ${file} uses Cloudflare's own classes, so it runs as a Cloudflare ` +
+          "project: Muster emulates the Cloudflare Workers runtime, with this file as the entry point. " +
+          "This is a notice, not an error",
+      );
     return startProject(options, file);
   }
   const misplaced = PROJECT_OPTIONS.find((name) => options[name] !== undefined);

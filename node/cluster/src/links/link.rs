@@ -245,7 +245,8 @@ impl Link {
     fn tick(&self, myself: &ActorRef<LinkMessage>) {
         let now_ms = self.nodes.now_ms();
         if let Some(change) = self.nodes.tick(&self.peer.name, now_ms) {
-            tracing::warn!(peer = %self.peer.name, "a node has been silent for too long");
+            tracing::warn!(peer = %self.peer.name, "a node has been silent for too long. Check that the node is running and \
+             reachable");
             self.apply(change, "it is silent");
         }
         let mut state = self.peer.state.lock();

@@ -105,7 +105,9 @@ impl Server {
             let driver: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(driver);
             Ok((connection, driver))
         };
-        tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.map_err(|_| "no answer in time".to_owned())?
+        tokio::time::timeout(CONNECT_TIMEOUT, connecting)
+            .await
+            .map_err(|_| "Redis sent no answer in time".to_owned())?
     }
 
     /// Formats an error with the password redacted, because Redis may echo the command.

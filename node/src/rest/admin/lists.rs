@@ -102,7 +102,10 @@ impl ListQuery {
         };
         let selection = self.selection().read(app.core.environment.now())?;
         if !listing.by_selection && selection != Selection::default() {
-            return Err(Refusal::invalid("this list cannot be filtered by tags, error or time").into());
+            return Err(Refusal::invalid(
+                "this list cannot be filtered by tags, error or time. Remove those filters",
+            )
+            .into());
         }
         let filter = Filter {
             selection,

@@ -250,7 +250,13 @@ impl Decoder for EventDecoder {
                 let error = error.unwrap_or_else(|| event.clone().with("message", &event.string("error")));
                 return Ok(Some(Outcome::Failed(failure(&error))));
             }
-            "" => return Err(invalid("type", "is missing: check the URL and --protocol")),
+            "" => {
+                return Err(invalid(
+                    "type",
+                    "is missing. Every event of the Responses API must have a `type` field, so check \
+             the URL and --protocol",
+                ));
+            }
             status @ ("completed" | "incomplete" | "failed" | "cancelled") => {
                 let response: Object = event.required("response")?;
                 // Some servers end every response with `response.completed`.

@@ -80,7 +80,9 @@ fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
         }
         "schedules" => return Ok(HostRequest::Store(Command::Schedules(flat.id, flat.skip))),
         "cancel" => {
-            return Ok(HostRequest::Store(Command::Cancel(flat.id.ok_or("the field `id` is missing")?)));
+            return Ok(HostRequest::Store(Command::Cancel(
+                flat.id.ok_or("the field `id` is missing from the frame that the host sent")?,
+            )));
         }
         "sync" => return Ok(HostRequest::Sync),
         "delete" => return Ok(HostRequest::Store(Command::Delete)),

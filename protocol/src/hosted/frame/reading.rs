@@ -153,11 +153,14 @@ impl Flat<'_> {
                 TunnelFrame::Close { code: self.code.unwrap_or(1000), reason: self.reason }
             }
         };
-        Ok(FromHost::Tunnel(self.s.ok_or("the field `s` is missing")?, frame))
+        Ok(FromHost::Tunnel(
+            self.s.ok_or("the field `s` is missing from the frame that the host sent")?,
+            frame,
+        ))
     }
 
     fn pages(&self, most: usize) -> Result<Pages, String> {
-        let size = self.size.ok_or("the field `size` is missing")?;
+        let size = self.size.ok_or("the field `size` is missing from the frame that the host sent")?;
         if size as usize > most {
             return Err(format!("a database can have at most {most} pages"));
         }
@@ -189,7 +192,7 @@ fn read_exactly(text: &str, sizes: Sizes) -> Result<FromHost, String> {
         "tunnel_open" | "tunnel_send" | "tunnel_wait" | "tunnel_close" => return flat.tunnel(text, sizes),
         "ask" => {
             let (question, asked) = (
-                flat.q.ok_or("the field `q` is missing")?,
+                flat.q.ok_or("the field `q` is missing from the frame that the host sent")?,
                 host_request::read(&without_lone_surrogates(text), sizes),
             );
             if flat.i.is_none() {
@@ -199,17 +202,18 @@ fn read_exactly(text: &str, sizes: Sizes) -> Result<FromHost, String> {
         }
         _ => spoken(&mut flat, sizes)?,
     };
-    Ok(FromHost::Of(flat.i.ok_or("the field `i` is missing")?, spoken))
+    Ok(FromHost::Of(flat.i.ok_or("the field `i` is missing from the frame that the host sent")?, spoken))
 }
 
 fn spoken(flat: &mut Flat<'_>, sizes: Sizes) -> Result<InstanceFrame, String> {
     Ok(match flat.t {
-        "connection" => {
-            InstanceFrame::Connection(flat.c.ok_or("the field `c` is missing")?, flat.decision()?)
-        }
+        "connection" => InstanceFrame::Connection(
+            flat.c.ok_or("the field `c` is missing from the frame that the host sent")?,
+            flat.decision()?,
+        ),
         "pages" => InstanceFrame::Pages { pages: flat.pages(sizes.pages_max())?, more: flat.more },
         "send" => {
-            let to = flat.to.ok_or("the field `to` is missing")?.get();
+            let to = flat.to.ok_or("the field `to` is missing from the frame that the host sent")?.get();
             let to = match to.parse() {
                 Ok(client) => To::One(client),
                 Err(_) if to == "\"*\"" => To::All { except: std::mem::take(&mut flat.except) },
@@ -218,12 +222,12 @@ fn spoken(flat: &mut Flat<'_>, sizes: Sizes) -> Result<InstanceFrame, String> {
             InstanceFrame::Send { to, body: flat.message(sizes)? }
         }
         "state" => {
-            let value = flat.value.ok_or("the field `value` is missing")?;
+            let value = flat.value.ok_or("the field `value` is missing from the frame that the host sent")?;
             within("a state", value.get().len(), sizes.message_bytes_max)?;
             InstanceFrame::State { value: Json::from_raw(value), from: flat.from }
         }
         "close" => InstanceFrame::Close {
-            client: flat.c.ok_or("the field `c` is missing")?,
+            client: flat.c.ok_or("the field `c` is missing from the frame that the host sent")?,
             // Agents often forward another socket's close code, which may be a reserved one.
             code: flat.code.filter(|code| may_be_received(*code)).unwrap_or(1000),
             reason: std::mem::take(&mut flat.reason),
@@ -232,12 +236,12 @@ fn spoken(flat: &mut Flat<'_>, sizes: Sizes) -> Result<InstanceFrame, String> {
             // Verbatim: a chunk may end in a high surrogate that pairs with the next chunk.
             let value = flat.value.take().map(|raw| Json::from_trusted_bytes(raw.get().to_owned().into()));
             InstanceFrame::Part {
-                event: flat.n.ok_or("the field `n` is missing")?,
+                event: flat.n.ok_or("the field `n` is missing from the frame that the host sent")?,
                 given: EventOutput { value, ..flat.given()? },
             }
         }
         "done" => InstanceFrame::Done {
-            event: flat.n.ok_or("the field `n` is missing")?,
+            event: flat.n.ok_or("the field `n` is missing from the frame that the host sent")?,
             result: match flat.error.take() {
                 Some(error) => Err(error),
                 None => Ok(flat.given()?),

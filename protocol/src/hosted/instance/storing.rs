@@ -168,7 +168,11 @@ impl Instance {
             }
             Outcome::Full => {
                 self.end_start();
-                self.refuse_all(Failure::NotRun, "this class has reached its limit of agent instances");
+                self.refuse_all(
+                    Failure::NotRun,
+                    "this class has reached its limit of agent instances. Delete unused \
+                 instances, or ask the operator to raise the limit",
+                );
             }
             Outcome::Away => {
                 if self.run.phase == Phase::Claiming {

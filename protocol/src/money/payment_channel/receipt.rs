@@ -45,7 +45,8 @@ pub fn check_same_amount(first: Amount, repeat: &SignedTransfer) -> Result<(), R
     Err(Refusal::field(
         ErrorCode::IdempotencyMismatch,
         "key",
-        "is already in use for a transfer with a different amount",
+        "is already in use for a transfer with a different amount. Send a new value in the \
+         `key` field",
     ))
 }
 

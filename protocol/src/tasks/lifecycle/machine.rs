@@ -226,7 +226,8 @@ impl Step<'_> {
             Err(Refusal::field(
                 ErrorCode::ClaimRequired,
                 "attempt",
-                "is required. Send the attempt number that you received with your claim",
+                "is required. Set the `attempt` field to the attempt number that you \
+                 received with your claim",
             ))
         }
     }

@@ -273,7 +273,11 @@ impl AnswersRequest {
                 return invalid("value", "specify exactly one of `value` and `error`");
             }
             if !questions.insert(answer.question.clone()) {
-                return invalid("question", "is answered twice in this request");
+                return invalid(
+                    "question",
+                    "is answered twice in this request. Send only one answer for each question \
+                 id",
+                );
             }
             if answer.extra.as_ref().is_some_and(|extra| !extra.as_bytes().starts_with(b"{")) {
                 return invalid("extra", "must be an object");

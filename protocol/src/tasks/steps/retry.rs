@@ -71,8 +71,8 @@ fn find<'a>(records: &'a [StepRecord], from: &Json) -> Result<&'a StepRecord, Re
 fn check_no_cleanup(records: &[StepRecord]) -> Result<(), Refusal> {
     let Some(cleanup) = records.iter().find(|record| record.cleanup) else { return Ok(()) };
     Err(refused(format!(
-        "is missing: step '{}' ran after the failure, and may have undone earlier steps. Set `from` to \
-         the first step to run again",
+        "is missing: step '{}' ran after the failure, and may have undone earlier steps. Set \
+         the retry's `from` field to the first step to run again",
         cleanup.name
     )))
 }

@@ -33,7 +33,8 @@ function classesOf(exported: Exports, aliases: string[]): Record<string, AgentCl
   const classes: Record<string, AgentClass> = {};
   for (const [name, value] of Object.entries(exported))
     if (isAgentClass(value)) classes[name === "default" ? value.name : name] = value;
-  if (Object.keys(classes).length === 0) throw new Error("the file exports no class that extends Agent");
+  if (Object.keys(classes).length === 0)
+    throw new Error("the file exports no class that extends Agent. Export your agent's class from the file");
   for (const alias of aliases) {
     const [name, className = ""] = alias.split("=");
     const Class = classes[className];

@@ -10,6 +10,7 @@ export function languageError(records: StepRecord[]): ReplayDiverged | undefined
   if (!language) return undefined;
   return new ReplayDiverged(
     `this task's steps were recorded in another language (${language}), so the ${LANGUAGE} library cannot replay ` +
-      `them. Retry the task with a ${language} worker, and give the ported handler a new version`,
+      `them. Retry the task with a ${language} worker, and give the handler that you rewrote in this ` +
+      `language a new version, so that it does not claim old tasks`,
   );
 }

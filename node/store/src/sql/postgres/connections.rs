@@ -96,9 +96,12 @@ impl Connections {
                 }
                 error.into()
             }
-            PoolError::Timeout(TimeoutType::Wait) => {
-                StoreError::Unavailable("every connection to the database is in use".into()).into()
-            }
+            PoolError::Timeout(TimeoutType::Wait) => StoreError::Unavailable(
+                "every connection to the database is in use. If this happens often, raise \
+                 limits.store_connections_max"
+                    .into(),
+            )
+            .into(),
             PoolError::Closed => StoreError::Unavailable("closed".into()).into(),
             // A pooler that has no connection left lets the client wait.
             PoolError::Timeout(TimeoutType::Create) => {

@@ -16,6 +16,7 @@ def language_error(records: Iterable[Record]) -> ReplayDiverged | None:
             return ReplayDiverged(
                 f"this task's steps were recorded in another language ({language}), so the {LANGUAGE} "
                 f"library cannot replay them. Retry the task with a {language} worker, and give the "
-                "ported handler a new version"
+                "handler that you rewrote in this language a new version, so that it does not claim "
+                "old tasks"
             )
     return None

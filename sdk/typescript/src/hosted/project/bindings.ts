@@ -121,5 +121,6 @@ export function reportMissing(config: Config): void {
     if (to) warn(`keep ${name} in "exports", because the data of ${to} is still stored under that old name`);
   if (config.triggers?.crons?.length)
     warn("triggers.crons do not run on Muster: use an agent's schedule() or a Durable Object alarm");
-  if (config.queues?.consumers?.length) warn("queues.consumers do not run on Muster");
+  if (config.queues?.consumers?.length)
+    warn("queues.consumers do not run on Muster, so the project's queue() handler is never called");
 }
