@@ -42,7 +42,7 @@ files_of() {
     examples)
       lines tests/manual/*.test.mjs | not_in packages
       lines tests/examples/fleet.test.mjs
-      lines tests/frameworks/*.test.mjs tests/compat/frameworks.test.mjs tests/libraries/{parked-check,typed-checks}.test.mjs
+      lines tests/frameworks/*.test.mjs tests/compat/frameworks.test.mjs tests/libraries/{parked-check,typed-checks,reference-examples}.test.mjs
       lines tests/{libraries/examples,libraries/example-workers,libraries/test-kit,projects/site,commands/demo}.test.mjs
       ;;
     packages)
