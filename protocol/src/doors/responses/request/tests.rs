@@ -74,7 +74,7 @@ fn what_is_not_served_is_refused_by_name() {
         (
             json!({ "conversation": "c", "previous_response_id": ResponseId::first(TASK) }),
             "conversation",
-            "together",
+            "cannot be combined",
         ),
     ] {
         assert!(read(fields.clone()).err().unwrap().sentence().contains(word), "{word}");
