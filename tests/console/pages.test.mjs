@@ -18,7 +18,7 @@ import { money, openChannel } from "../harness/money.mjs";
 import { onNode } from "../harness/node.mjs";
 import { Fleet } from "../harness/queues.mjs";
 import { Schedules } from "../harness/schedules.mjs";
-import { until } from "../harness/server.mjs";
+import { sleep, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 import { commit, logLine, record } from "../harness/step-records.mjs";
 import { HOUR_MS } from "../harness/time.mjs";
@@ -305,6 +305,48 @@ onNode("the console explains", [], (world) => {
     await picture(page, "overview");
   });
 
+  test("the bar of a child task has the colour of its status, and the parent links to its children", async (t) => {
+    const fleet = await newFleet("research");
+    const worker = await fleet.agent({ name: "Researcher" });
+    const parent = await fleet.give({ input: { text: "Compare three tea suppliers" } });
+    const change = async ({ id }, route, body) => {
+      // The pauses give the bars a visible length in the manual's picture.
+      if (process.env.TEST_SCREENSHOTS) await sleep(700);
+      await fleet.ok(worker, route.replace("/", `/${id}/`), body);
+    };
+    await change(parent, "POST /claim");
+    await change(parent, "PUT /fail", { error: "the model is overloaded", retry: true, retry_in_ms: 0 });
+    await change(parent, "POST /claim");
+    const children = [];
+    for (const text of ["Supplier A", "Supplier B", "Supplier C"])
+      children.push(
+        await fleet.ok(worker, "POST", { capability: "research", parent_task_id: parent.id, input: { text } }),
+      );
+    await change(children[0], "POST /claim");
+    await change(children[1], "POST /claim");
+    await change(children[0], "PUT /complete");
+    await change(children[1], "PUT /fail", { error: "no price list", retry: false });
+    await change(children[2], "POST /cancel");
+    const page = await signIn(t, world.server.url, fleet.owner.token);
+    await change(parent, "POST /release", {
+      attempt: 2,
+      questions: [{ id: "q", kind: "approval", prompt: "Order from supplier A?" }],
+    });
+    await follow(page, "Compare three");
+    await isLive(page);
+    await picture(page, "timeline");
+    for (const hasText of ["completed", "failed", "cancelled"]) {
+      const child = page.getByRole("listitem").filter({ hasText: "Child" }).filter({ hasText });
+      const style = (selector, name) =>
+        child.locator(selector).evaluate((element, name) => window.getComputedStyle(element)[name], name);
+      assert.equal(await style("rect:last-of-type", "fill"), await style(".state", "color"), hasText);
+    }
+    await follow(page, "List all child tasks");
+    await sees(page, "Showing the children");
+    assert.equal(await row(page, "child of").count(), 3);
+    await assertAccessible(page);
+  });
+
   test("a task and a chat link to their files by name, and an uploaded page or drawing runs no script", async (t) => {
     const fleet = await newFleet();
     const files = new Files(world.server, fleet.client);
@@ -389,7 +431,7 @@ onNode("the console explains", [], (world) => {
     await digest.getByText("Earlier runs").click();
     assert.match(
       await digest.innerText(),
-      /customer-7.*reports.*0 8 1 \* \* \(Europe\/Berlin\).*had not ended.*started/s,
+      /customer-7.*reports.*0 8 1 \* \* \(Europe\/Berlin\).*was still open.*started/s,
     );
     await assertAccessible(page);
     await picture(page, "schedules");
