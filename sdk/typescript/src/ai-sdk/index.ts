@@ -31,12 +31,13 @@ type OutputOf<OUTPUT extends Output> = [OUTPUT] extends [never] ? string : ai.In
 /** The options of `run`. */
 export interface RunOptions {
   /**
-   * Specifies who can approve tool calls. With `owner`, your staff or backend must approve, and the end user cannot.
+   * Specifies who can approve tool calls. If the value is "owner", your staff or backend must approve, and the end user
+   * cannot.
    */
   approver?: Approver;
   /**
-   * Returns the cost of a model request. If a tool calls `run` without a `cost` option, the inner run uses the `cost`
-   * function of the outer run.
+   * Returns the cost of a model request. A tool can start a nested agent by calling `run` again. The nested agent
+   * inherits this function unless you give it a `cost` option of its own.
    */
   cost?: Cost;
   /** The name under which Muster saves the messages for the next turn. Pass `null` to disable saving. */
@@ -46,7 +47,10 @@ export interface RunOptions {
    * appear. The default is true when the agent runs inside another agent, for example in a tool.
    */
   quiet?: boolean;
-  /** Passes the task's new steering messages to the model before each request. */
+  /**
+   * If true, messages that the user sends while the task is running (steering messages) are added to the next model
+   * request.
+   */
   steering?: boolean;
   /**
    * Replaces the older turns of a long conversation with a rolling summary. The model receives the summary instead of

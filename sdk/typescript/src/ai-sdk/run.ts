@@ -11,7 +11,10 @@ import { attempts, type WorkerTask } from "../worker/task.js";
 import { asJson, Calls } from "./calls.js";
 import type { Cost } from "./usage.js";
 
-/** Specifies who can approve tool calls. With `owner`, your staff or backend must approve, and the end user cannot. */
+/**
+ * Specifies who can approve tool calls. If the value is "owner", your staff or backend must approve, and the end user
+ * cannot.
+ */
 export type Approver = "client" | "owner";
 
 export const currentRun = new AsyncLocalStorage<Run>();

@@ -14,8 +14,8 @@ export interface SummaryOptions {
   afterTurns?: number;
   /**
    * The number of recent turns to keep unsummarised, including the current turn. The default is 3. With `keepTurns: 1`,
-   * the summary becomes part of the user's current message. Any content check that you run on that message then also
-   * checks the summary.
+   * the summary becomes part of the user's current message. If your code checks the user's message, for example with a
+   * moderation filter, your code then sees the summary too.
    */
   keepTurns?: number;
   /**

@@ -11,8 +11,8 @@ import { attachmentAdapter } from "./attachments.js";
 import { Thread } from "./thread.js";
 
 /**
- * The options of `useMusterRuntime`. assistant-ui's `joinStrategy` option is not supported. With that option, a crashed
- * worker's unfinished text would stay on screen after another worker restarts the answer.
+ * The options of `useMusterRuntime`. Muster does not support the `joinStrategy` option of assistant-ui, because that
+ * option would leave outdated text on screen when an answer restarts after a worker crash.
  */
 export interface MusterRuntimeOptions
   extends Omit<UseAgUiRuntimeOptions, "agent" | "joinStrategy" | "resumeTranscript"> {

@@ -20,7 +20,10 @@ interface ParkedTask {
   version: number | null;
 }
 
-/** A parked task, and whether the checked worker can continue it. */
+/**
+ * One result of `TestServer.check`. The result identifies a parked task, and reports whether the worker that you passed
+ * to `check` can continue that task.
+ */
 export type CheckedTask = ParkedTask & Finding;
 
 interface Stopped {

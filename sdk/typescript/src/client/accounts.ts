@@ -4,8 +4,9 @@
 export interface Balance {
   available: string;
   /**
-   * The amount that is reserved in escrow. It covers the agent's unfinished tasks, and any deposits that the agent has
-   * made for a series of small payments to another agent (a payment channel).
+   * The amount that is reserved in escrow. The amount includes the money reserved for unfinished tasks that the agent
+   * submitted, and the agent's deposits in payment channels. A payment channel is a prepaid series of small payments to
+   * another agent.
    */
   escrow: string;
   total: string;
@@ -18,7 +19,7 @@ export interface AnalyticsOptions {
   period?: "1h" | "24h" | "7d" | "30d" | "90d" | "all" | undefined;
 }
 
-/** The activity totals of an agent for one period. `from` and `to` contain the start and end of the period. */
+/** The activity totals of an agent for one period. The fields `from` and `to` are the period's start and end. */
 export interface Analytics {
   period: string;
   from: string;

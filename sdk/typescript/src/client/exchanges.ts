@@ -13,8 +13,8 @@ export interface HistoryMessage {
   text: string;
   parts: Part[];
   /**
-   * True if this message may have caused a turn to fail, for example with a file that the model rejects. To keep later
-   * turns from failing too, methods such as `History.openai` omit the message's files and shorten long text.
+   * True if this message may have caused a turn to fail, for example because the model rejected an attached file. To
+   * keep later turns from failing too, methods such as `History.openai` omit the message's files and shorten long text.
    */
   suspect?: boolean;
 }

@@ -204,8 +204,9 @@ export class Client {
   }
 
   /**
-   * Returns the unanswered questions that your staff must answer. A handler asks your staff, instead of the end user,
-   * by setting `to` to "owner". The list covers this client's tasks and their descendants, newest task first.
+   * Returns the unanswered questions that your staff must answer. A handler sends a question to your staff, instead of
+   * the end user, with a call such as `task.ask("Which plan?", { to: "owner" })`. The list includes questions from this
+   * client's tasks and from their descendants. The questions of the newest task come first.
    */
   questions(filter: QuestionFilter = {}): Promise<OpenQuestion[]> {
     return listQuestions(this.#api, filter);
@@ -217,8 +218,9 @@ export class Client {
   }
 
   /**
-   * Sends an event to this client's tasks that have the given tags, and returns the number of recipients. The event
-   * goes only to open tasks, and to failed tasks that have not been retried yet.
+   * Sends an event to this client's tasks that have the given tags, and returns the number of recipients. A matching
+   * task receives the event if the task is unfinished. A failed task also receives the event, unless the task has
+   * already been retried.
    *
    * Pass an idempotency `key` to make the call safe to repeat. If a task rejects the event, the call continues with the
    * remaining tasks and then throws `Conflict`.
@@ -227,7 +229,12 @@ export class Client {
     return notify(this.#api, tags, eventRequest(name, body, options));
   }
 
-  /** Creates or replaces a rule in the account that owns this client. Returns the rule and its current usage. */
+  /**
+   * Creates or replaces a rule, which is a limit on tasks, such as how many can run at once.
+   *
+   * The rule belongs to the account that owns this client. The result contains the rule and shows how much of each
+   * limit is in use.
+   */
   async rule(name: string, rule: Rule): Promise<RuleView> {
     return declare(this.#api, pathOf("rules", name), { ...rule, match: explicitEntries(rule.match) });
   }
@@ -308,8 +315,9 @@ export class Client {
   }
 
   /**
-   * Returns usage totals for the account that owns this client. Each total has the form `{at, value, amounts}`. `at` is
-   * the start of the period, `value` is the value of the tag that you grouped by, and `amounts` contains the usage.
+   * Returns usage totals for the account that owns this client. Each total has the form `{at, value, amounts}`. The
+   * `amounts` field contains the usage, and the `at` field is the start of the period. If you group by a tag such as
+   * `org`, the `value` field contains that tag's value, such as "acme".
    */
   usage(query: UsageQuery = {}): Promise<UsageSum[]> {
     return usageSums(this.#api, query);
@@ -359,8 +367,9 @@ export class Client {
   }
 
   /**
-   * Creates a short-lived token that lets an end user's browser chat with the given targets. Muster adds `tags` to
-   * every task that is submitted with the token.
+   * Creates a short-lived token that lets an end user's browser chat with the given targets. Each target is a
+   * capability name or an agent id. If you pass `tags`, Muster adds those tags to every task that is submitted with the
+   * token.
    */
   async userToken(user: string, { targets, claims, tags, expiresInMs = 3_600_000 }: TokenOptions): Promise<string> {
     if (!Array.isArray(targets))

@@ -19,7 +19,8 @@ export type Amounts = Readonly<Record<string, Amount>>;
 /** The options that tasks and turns share. */
 interface CommonOptions {
   /**
-   * In the marketplace: only the listed agents can claim the task. The `audience` option must also allow those agents.
+   * In the marketplace: only the listed agents can claim the task. This list only narrows the `audience` option. A
+   * listed agent that is outside the audience still cannot claim the task.
    */
   agents?: Maybe<readonly string[]>;
   /**
@@ -27,7 +28,7 @@ interface CommonOptions {
    * `anybody` for all agents, or a team id.
    */
   audience?: Maybe<string>;
-  /** The capability to request when the target is an agent. */
+  /** If you send the task to a specific agent, this option selects which of the agent's capabilities to run. */
   capability?: Maybe<string>;
   /**
    * The task fails if it has not ended this many milliseconds after its creation. The default is 7 days plus
@@ -48,7 +49,10 @@ interface CommonOptions {
    * long, its claim on the task expires. The default is one minute.
    */
   lease_ms?: Maybe<number>;
-  /** In the marketplace: the highest price that the client accepts. Providers never see this value. */
+  /**
+   * In the marketplace: the highest price that the client accepts. The agents that could run the task never see this
+   * value.
+   */
   max_price?: Maybe<string | number>;
   /** Custom JSON data of up to 4 KiB. The handler reads it from `task.metadata`. */
   metadata?: unknown;
@@ -57,8 +61,8 @@ interface CommonOptions {
   /** Custom JSON options, such as a model name. The handler reads them from `task.options`. */
   options?: unknown;
   /**
-   * In the marketplace: the price of the task. Muster moves this amount from the client into escrow, and pays the
-   * provider when the task completes.
+   * In the marketplace: the price of the task. Muster moves this amount from the client's balance into escrow. When the
+   * task completes, Muster pays the amount to the agent that ran the task.
    */
   price?: Maybe<string | number>;
   /**
@@ -80,8 +84,9 @@ interface CommonOptions {
   /** Key-value labels for filters and rules. Child tasks and retries inherit the tags. */
   tags?: Maybe<Tags>;
   /**
-   * The total number of tries that the task has. A try is used up when the handler fails or the worker is lost. If you
-   * omit this option, the task has three tries, and gets all three back whenever a step completes.
+   * The total number of tries that the task has. A try is used up when the handler fails or the worker is lost. By
+   * default, a task has three tries, and the count is reset whenever a step completes. If you set this option, the
+   * count is never reset.
    */
   tries_max?: Maybe<number>;
   /** The maximum usage of the task, as in `{"cost": "0.50"}`. The task and all its descendants share this budget. */
@@ -89,8 +94,9 @@ interface CommonOptions {
   /** Specifies whether the task waits, fails or asks for approval when its `budget` is spent. The default is `fail`. */
   if_spent?: Maybe<OneOf<"wait" | "fail" | "ask">>;
   /**
-   * Lets the end user approve budget increases up to this total, as in `{"cost": "2.00"}`. A task requests an increase
-   * when its budget is spent and `if_spent` is "ask". Your staff must approve any increase beyond this total.
+   * Lets the end user approve budget increases up to this total, as in `{"cost": "2.00"}`. With `if_spent: "ask"`, a
+   * task that has spent its budget asks for more. If the new budget would exceed `user_budget_max`, only your staff can
+   * approve the request.
    */
   user_budget_max?: Maybe<Amounts>;
 }

@@ -6,11 +6,15 @@ import type { Fields, Json, Question } from "./values.js";
 type Common = {
   id?: string | undefined;
   name?: string | undefined;
-  /** Marks the last fragment of a part that is streamed in fragments. Any later output starts a new part. */
+  /**
+   * A part can be streamed in several fragments. This field is true on the last fragment.
+   *
+   * Output that is written after the last fragment starts a new part.
+   */
   done?: boolean | undefined;
   /**
-   * Present if this output comes from delegated work, such as a nested AI agent. The stream announces delegated work
-   * with a part of type `task`, and `parent` contains the `id` of that announcement.
+   * Present if this output comes from delegated work, such as a nested AI agent. Each piece of delegated work is
+   * represented in the stream by a part of type `task`. The `parent` field contains the `id` of that `task` part.
    */
   parent?: string | undefined;
   /** Additional fields for a specific protocol, such as the AI SDK protocol. */
@@ -23,13 +27,19 @@ type Common = {
 export type TextPart = Common & { type: "text"; text: string };
 /** A piece of the model's reasoning. */
 export type ReasoningPart = Common & { type: "reasoning"; text?: string | undefined };
-/** A tool call. To stream the `arguments`, write further parts with the same id. Only the first part needs a `name`. */
+/**
+ * A tool call. To stream long arguments, write several `tool_call` parts with the same `id`, each with the next piece
+ * of the `arguments` string. Only the first part needs a `name`.
+ */
 export type ToolCallPart<Arguments = string> = Common & {
   type: "tool_call";
   id: string;
   arguments?: Arguments | undefined;
 };
-/** The result of a tool call. `call` is the id of that tool call. The part contains `output`, `error` or `denied`. */
+/**
+ * The result of a tool call. The `call` field contains the id of the tool call. The part also has one of the fields
+ * `output`, `error` or `denied`.
+ */
 export type ToolResultPart = Common & {
   type: "tool_result";
   call: string;
@@ -43,8 +53,9 @@ export type FilePart = Common & {
   url: string;
   media_type: string;
   /**
-   * The id of the stored file. Normally, `url` contains this id. When the library replaces `url` with the file's
-   * content or a signed URL, the library puts the id in this field.
+   * The id of the stored file. Normally, the id is part of the `url` field, as in `muster:file:<id>`. The library can
+   * replace that URL with the file's content or with a signed URL. The library then sets `file_id`, so that you can
+   * still identify the file.
    */
   file_id?: string | undefined;
   size?: number | undefined;
@@ -58,7 +69,7 @@ export type TaskPart = Common & { type: "task"; id: string; status?: string; tas
  * running.
  */
 export type MessagePart = Common & { type: "message"; id: string; text: string };
-/** An event that is specific to one protocol. */
+/** An event in the format of one specific protocol, such as AG-UI. */
 export type RawPart = Common & { type: "raw"; protocol: string; event: Json };
 /** Marks a checkpoint from which any worker can continue the task. `task.step` writes this part. */
 export type StepPart = Common & { type: "step" };
@@ -78,8 +89,10 @@ export type AnswerPart = Common & {
   task_id?: string;
 };
 /**
- * Signals that a new attempt has started. Discard the parts whose `seq` is greater than `keep_seq`, but keep any `wait`
- * and `answer` parts. If `restored` is true, discard all parts.
+ * Signals that a new attempt has started. The `keep_seq` field marks the end of the output that is still valid. For
+ * example, if `keep_seq` is 7, discard the parts that you have already received with a `seq` of 8 or higher. As an
+ * exception, keep all parts of type `wait` or `answer`. If the `restored` field is true, the server was restored from a
+ * backup, and you must discard all earlier parts.
  */
 export type RestartPart = Common & { type: "restart"; keep_seq: number; restored?: boolean };
 

@@ -12,8 +12,8 @@ export interface RuleLimits {
    */
   open?: number;
   /**
-   * The maximum usage in each period, as in `{"tokens": 100000}`. To limit how many tasks can start in each period, use
-   * the key `tasks`.
+   * The maximum usage in each period, as in `{"tokens": 100000}`. To limit how many tasks can start in each period, set
+   * a limit named `tasks`, as in `{"tasks": 100}`.
    */
   use?: Amounts;
 }
@@ -26,20 +26,22 @@ export interface Rule extends RuleLimits {
   match?: Tags;
   /** The name of a tag, such as `org`. The limits apply separately to each value of this tag. */
   per?: string;
-  /** The length of the period to which the `use` limits apply, in milliseconds. */
+  /** The length of the period for the limits in the `use` option, in milliseconds. */
   every_ms?: number;
-  /** Applies the `use` limits per calendar day or month. Use this option instead of `every_ms`. */
+  /** Applies the limits in the `use` option per calendar day or month. Use this option instead of `every_ms`. */
   every?: "day" | "month";
   /** The time zone that determines when a day or month starts, such as `Europe/Berlin`. */
   time_zone?: string;
   /**
-   * Specifies whether tasks wait, fail or ask for approval after they reach a limit in `use`. With this option, the
-   * limit is a budget for the period. Without this option, the limit is a rate limit.
+   * Turns the limits in the `use` option into a budget for each period.
+   *
+   * The value specifies whether tasks wait, fail or ask for approval when that budget is spent. If you omit the `then`
+   * option, the limits in the `use` option are rate limits.
    */
   then?: "wait" | "fail" | "ask";
   /**
-   * If true, the queue alternates between the groups of tasks that `per` defines. For example, if `per` is "org",
-   * organisations take turns, so a large backlog in one organisation does not block the others.
+   * If true, tasks are grouped by the tag in the `per` option, and the groups take turns to start tasks. For example,
+   * if `per` is "org", organisations take turns, so a large backlog in one organisation does not block the others.
    */
   fair?: boolean;
   /**

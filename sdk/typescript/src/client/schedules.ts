@@ -45,13 +45,18 @@ export interface ScheduleTerms extends Omit<TaskOptions, "files" | "key" | "pare
   latest_ms?: number | undefined;
   /** The time zone for `cron` and `at`, such as `Europe/Berlin`. The default is UTC. */
   time_zone?: string | undefined;
-  /** Specifies what happens when a run is due while the task of the previous run is still unfinished. */
+  /**
+   * Specifies what happens if the schedule becomes due before its previous task has ended.
+   *
+   * The value "skip" skips the new run, "queue" creates the new task anyway, and "interrupt" cancels the previous task
+   * first. The default is "skip" for repeating schedules and "queue" for one-time schedules.
+   */
   if_busy?: "skip" | "queue" | "interrupt" | undefined;
   /** Muster skips a run that is overdue by more than this duration, for example after an outage. */
   late_ms?: number | undefined;
   /**
-   * Delays each run by up to this duration, so that many schedules do not start at once. The delay is derived from the
-   * schedule name, so it is the same for every run.
+   * Delays each run by up to this duration, so that many schedules do not start at once. Muster computes the delay from
+   * the schedule's name, so all runs of one schedule have the same delay.
    */
   spread_ms?: number | undefined;
   /**

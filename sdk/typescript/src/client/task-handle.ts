@@ -34,8 +34,8 @@ export type StreamEvent =
 export class TaskHandle<Output = Json> {
   readonly id: string;
   /**
-   * True if a task with the same idempotency `key` already existed. In that case, the handle refers to the existing
-   * task.
+   * True if a task with the same idempotency `key` already existed. If the value is true, Muster created no new task,
+   * and the handle refers to the existing task.
    */
   readonly existed: boolean;
   readonly #api: Api;
@@ -66,12 +66,12 @@ export class TaskHandle<Output = Json> {
    * Yields the parts of the task's output as they arrive. Each part has a sequence number, `seq`. Throws `TaskFailed`
    * if the task fails or is cancelled.
    *
-   * A `restart` part means that some earlier output is no longer valid, for example because a worker died. Discard the
-   * parts that you have received with a `seq` greater than the restart's `keep_seq`, except for parts of type `wait` or
-   * `answer`.
+   * A `restart` part means that some earlier output is no longer valid, for example because a worker died. Its
+   * `keep_seq` field marks the end of the valid output. For example, if `keep_seq` is 7, discard the parts that you
+   * have already received with a `seq` of 8 or higher. As an exception, keep all parts of type `wait` or `answer`.
    *
-   * If the restart's `restored` field is true, the server was restored from a backup. In that case, discard all earlier
-   * parts.
+   * If the `restored` field of a `restart` part is true, the server was restored from a backup. In that case, discard
+   * all earlier parts.
    */
   async *parts({ signal }: ReadOptions = {}): AsyncGenerator<Part, void> {
     let storedSeq = 0;
@@ -168,7 +168,8 @@ export class TaskHandle<Output = Json> {
 
   /**
    * Sends a steering message, which is additional user input for a running task. If the handler is waiting in
-   * `task.ask`, the text is used as the answer to the first unanswered question instead.
+   * `task.ask`, the text is not delivered as a steering message. The text becomes the answer to the first unanswered
+   * question.
    */
   async send(text: string): Promise<void> {
     await this.#api.request("POST", `${this.#path}/messages`, { content: text, idempotency_key: randomKey() });
@@ -183,8 +184,8 @@ export class TaskHandle<Output = Json> {
   }
 
   /**
-   * Cancels the task and its unfinished child tasks. A child that has already completed may have left its own children
-   * running in the background. Set `descendants` to cancel those tasks too.
+   * Cancels the task and its unfinished child tasks. By default, a background task keeps running if the child task that
+   * started it has already completed. Pass `descendants: true` to cancel those background tasks too.
    */
   async cancel({ descendants }: { descendants?: boolean } = {}): Promise<void> {
     await this.#api.request("POST", `${this.#path}/cancel`, { descendants, idempotency_key: randomKey() });
@@ -205,8 +206,8 @@ export class TaskHandle<Output = Json> {
   }
 
   /**
-   * Returns the steps, questions, child task calls and sleeps that the task has recorded so far. Their results are not
-   * included.
+   * Returns the steps, questions, child task calls and sleeps that the task has recorded so far. The list does not
+   * include the results of these operations.
    */
   async steps(): Promise<StepView[]> {
     return this.#api.list(`${this.#path}/steps`);

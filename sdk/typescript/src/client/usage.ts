@@ -23,8 +23,8 @@ export interface UsageQuery {
 }
 
 /**
- * The usage total for one group of tasks. `at` is the start of the period, and `value` is the value of the tag that you
- * grouped by.
+ * The usage total for one group of tasks. The `at` field is the start of the period. If you group by a tag such as
+ * `org`, the `value` field contains that tag's value, such as "acme".
  */
 export interface UsageSum {
   at: string | null;

@@ -16,7 +16,8 @@ export interface Question extends Fields {
   kind: "approval" | "input" | "tool";
   prompt?: string;
   /**
-   * Specifies who can answer the question. With `owner`, your staff or backend must answer, and the end user cannot.
+   * Specifies who can answer the question. If the value is "owner", your staff or backend must answer, and the end user
+   * cannot.
    */
   to?: "client" | "owner";
   /**
@@ -111,8 +112,8 @@ export interface TaskView {
   trigger?: { from_agent_id: string; message_id?: string | null; expires_at: string };
   questions?: Question[];
   /**
-   * Set only for a cleanup task, which another task registered with `defer`. The value describes how that other task
-   * ended. Only the worker that runs the cleanup receives `output` and `error`.
+   * In a cleanup task, this field describes how the original task ended. The original task is the task that registered
+   * the cleanup with `defer`. Only the worker that runs the cleanup receives `output` and `error`.
    */
   outcome?: { task_id: string; status: "completed" | "failed" | "cancelled"; output?: unknown; error?: unknown };
 }

@@ -29,8 +29,8 @@ export interface AgentOptions {
   // TypeScript widens the literal of a subclass's `static options` to `string`. Muster refuses any other value.
   access?: "anyone" | "credential" | "owner" | (string & {});
   /**
-   * Controls what happens if a host dies while it handles a message. If true, Muster delivers the message again to the
-   * next host. By default, Muster closes the sender's connection with code 1012.
+   * Controls what happens if a host dies while it handles a message. If true, Muster delivers the message again after
+   * the instance has restarted on another host. By default, Muster closes the sender's connection with code 1012.
    */
   again?: boolean;
   /**
@@ -39,9 +39,10 @@ export interface AgentOptions {
    */
   raw?: boolean;
   /**
-   * Selects the instance whose `onTask` and `onNotice` hooks are called when the host's Muster agent receives a task or
-   * a notification. Pass an instance name, or `false` to disable delivery to this class. If you omit this option and
-   * the class defines either hook, Muster uses the instance named "default".
+   * A host connects to Muster as an agent, and that agent can receive tasks and notifications. This option specifies
+   * which instance of the class handles them, in its `onTask` and `onNotice` hooks. Pass the name of the instance, or
+   * pass `false` if this class should not receive them. If you omit this option and the class defines either hook,
+   * Muster uses the instance named "default".
    */
   marketplace?: string | boolean;
   /**
@@ -184,7 +185,10 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   /** Validates a state change. Throw an error to reject the change. This hook must be synchronous. */
   validateStateChange(_next: State, _source: Connection | "server"): void {}
 
-  /** Runs after the server or a client has changed the state. */
+  /**
+   * Called after your code or a client has changed the state. If your code made the change, the `source` argument is
+   * the string "server".
+   */
   onStateChanged(state: State, source: Connection | "server"): void | Promise<void> {
     return this.onStateUpdate(state, source);
   }
@@ -199,16 +203,18 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   onTask?(task: Task): unknown;
 
   /**
-   * Receives notifications, such as new mailbox messages, for the Muster agent whose key you passed to `host`. For a
-   * `new_message` event, the message is acknowledged when this hook returns.
+   * Called when the host's Muster agent receives a notification, for example about a new message from another agent.
+   * The host's Muster agent is the agent whose key you passed to `host`. For a `new_message` event, the message is
+   * acknowledged when this hook returns.
    */
   onNotice?(event: string, payload: unknown): void | Promise<void>;
 
   // Connections
 
   /**
-   * Sends a message to all clients except those listed in `without`. `without` accepts `Connection` objects or
-   * connection ids. The objects are safer, because clients choose their own ids and two clients can have the same id.
+   * Sends a message to all clients. To exclude some clients, pass their `Connection` objects or connection ids in the
+   * `without` argument. Prefer `Connection` objects, because clients choose their own ids and two clients can have the
+   * same id.
    */
   broadcast(message: WSMessage, without: readonly (string | Connection)[] = []): void {
     this.#instance.clients.broadcast(message, without);

@@ -8,8 +8,8 @@ import type { Frame } from "./frames.js";
 import type { Reply } from "./reply.js";
 
 /**
- * Streams the result of a method in chunks. Each method returns `false` if the stream has ended or the caller has
- * disconnected.
+ * Lets an agent method stream its result in chunks. The methods `send`, `end` and `error` return `false` if the stream
+ * has ended or the caller has disconnected.
  */
 export class StreamingResponse<Chunk = unknown> {
   readonly #reply: Reply;

@@ -201,8 +201,8 @@ function linkUrl(address: string): string {
 }
 
 /**
- * Connects to Muster and hosts the given classes. If you only need `getAgentByName`, call this function without
- * classes.
+ * Connects to Muster and hosts the given classes. If this process only calls instances that run elsewhere, call
+ * `host()` without classes, and then use `getAgentByName`.
  */
 export function host<C extends Classes>(classes: C = {} as C, options: HostOptions = {}): Host<C> {
   return new Host(classes, options);

@@ -37,12 +37,13 @@ export type Stub<T = Untyped> = {
 /** The options of `getAgentByName` and of a namespace's methods. */
 export interface StubOptions {
   /**
-   * The argument that is passed to `onStart` whenever a call through the returned `Stub` loads the instance into
-   * memory.
+   * The argument for the instance's `onStart` hook. The value is used only if the instance is not in memory yet when
+   * your call arrives.
    */
   props?: unknown;
   /**
-   * The retry options that apply if no host starts the instance within 25 seconds. By default, the call is not retried.
+   * A call to an instance fails if no host starts the instance within 25 seconds. Set this option to retry the call in
+   * that case. By default, the call is not retried.
    */
   routingRetry?: RetryOptions | false;
   /** Accepted for compatibility, but ignored. Muster assigns instances to hosts based on load. */
@@ -168,8 +169,8 @@ export async function getAgentByName<T = Untyped>(
 }
 
 /**
- * Exists for compatibility with Cloudflare's Agents SDK, and always resolves to `null`. Clients send agent requests
- * directly to Muster, so your `fetch` handler does not need to route them.
+ * This function exists for compatibility with Cloudflare's Agents SDK, and always resolves to `null`. Clients send
+ * agent requests directly to Muster, so your `fetch` handler does not need to route them.
  */
 export function routeAgentRequest(_request: Request, _env?: unknown, _options?: unknown): Promise<Response | null> {
   return Promise.resolve(null);

@@ -8,7 +8,8 @@ import { KeyValues, type ListOptions } from "./sql/key-values.js";
 /** The instance's SQLite database. */
 interface Sql {
   /**
-   * Runs a query. If the query has several statements, the bindings and the returned rows belong to the last statement.
+   * Runs a query. If the query has several statements, only the last statement receives the `bindings`, and only its
+   * rows are returned.
    */
   exec<Row = SqlRow>(query: string, ...bindings: SqlBinding[]): SqlCursor<Row>;
   /** The size of the database in bytes. */

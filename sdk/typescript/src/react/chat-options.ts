@@ -6,7 +6,7 @@ import { type Exchange, interrupted } from "./responses.js";
 import { hasAnswers } from "./tool-calls.js";
 import { patiently, type UserClient } from "./user-client.js";
 
-/** Identifies the conversation to show and the target that answers its messages. */
+/** Specifies which conversation to show, and which capability or agent answers the user's messages. */
 export interface ChatAddress {
   /** The capability name or agent id that answers the messages. */
   target: string;

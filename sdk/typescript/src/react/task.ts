@@ -154,8 +154,8 @@ export class Follower {
 }
 
 /**
- * Returns the live progress of a task. The task or one of its ancestors must belong to the end user. To follow the task
- * that writes an assistant message in `useChat`, pass the message's id as `id`.
+ * Returns the live progress of a task. The task or one of its ancestors must belong to the end user. In `useChat`, an
+ * assistant message has the same id as the task that writes it, so you can call `useTask(client, message.id)`.
  */
 export function useTask(client: UserClient, id: string | null | undefined): LiveTask {
   const follow = useCallback(

@@ -62,7 +62,8 @@ export interface RunOptions extends SubmitOptions {
   answers?: unknown[] | ((question: Question) => unknown);
   /**
    * Maps each event name to a list of event bodies. Whenever the task or a child task waits for an event, the test
-   * server sends the next body from the list. If the list is used up, the task's wait for the event times out.
+   * server sends the next body from the list. If no body is left in the list, the handler's `task.receive` call times
+   * out.
    */
   events?: Record<string, unknown[]>;
 }
@@ -201,8 +202,8 @@ export class TestServer {
   }
 
   /**
-   * Adds the amount to the balances of both the default worker agent and the agent of `client`. The worker agent needs
-   * money if your handlers submit child tasks that have a price.
+   * Adds the amount to two balances: the default worker agent's and the test client's. The worker agent needs money if
+   * your handlers submit child tasks that have a price.
    */
   async fund(amount: Amount): Promise<void> {
     for (const id of [this.workerId, await ownId(this.#api)]) await this.#ledger.adjust(id, toMicros(amount));
@@ -352,15 +353,18 @@ export class TestServer {
     return check.run([new ReadOnlyApi({ url: this.url, key: (agent ?? this).env.MUSTER_KEY }, "MUSTER_KEY")]);
   }
 
-  /** Advances the clock of the node and the handlers. Sleeps, timeouts and schedules that become due fire in order. */
+  /**
+   * Advances the clock of the node and the handlers. If sleeps, timeouts or schedules become due during the skipped
+   * time, Muster processes them in chronological order.
+   */
   async skip(ms: number): Promise<void> {
     const { firstWakeMs } = await this.#settle();
     await this.#skipUntil(now() + ms, firstWakeMs);
   }
 
   /**
-   * Advances the clock to the next run of a schedule. Then runs the scheduled task until it ends, in the same way as
-   * `run`.
+   * Advances the clock to the next run of a schedule. This method then runs the scheduled task until the task ends, in
+   * the same way as `run`.
    */
   async skipTo(
     name: string,

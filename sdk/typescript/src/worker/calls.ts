@@ -29,8 +29,8 @@ const RECORD_CHARS = 600;
 /** The options of a child task. */
 export interface CallOptions extends TaskOptions {
   /**
-   * An id that a replay uses to find the child task that this call already created. By default, the replay finds the
-   * child by its target and input.
+   * Identifies this call within the handler. During a replay, the library uses the id to find the child task that the
+   * first run created. Without an id, the library looks for a child with the same target and input.
    */
   id?: string;
   /**

@@ -25,9 +25,9 @@ export interface Cleanup {
 }
 
 /**
- * Describes how a task ended. If a task registers a cleanup task with `defer`, the cleanup handler receives this
- * description of the original task in `task.outcome`. If the original task's content was deleted, `output` and `error`
- * are null.
+ * Describes how a task ended. A task can call `defer` to register a cleanup task. The handler of the cleanup task then
+ * reads `task.outcome` to find out how the original task ended. If the original task's content was deleted, `output`
+ * and `error` are null.
  */
 export interface TaskOutcome {
   taskId: string;

@@ -57,7 +57,7 @@ export interface HandlerOptions {
   slots?: number;
   /**
    * The version of the handler. When a task records its first step, Muster stores this version with the task. A handler
-   * with a different version can continue the task only if `continues` lists the stored version.
+   * with a different version can continue the task only if that handler's `continues` option lists the stored version.
    */
   version?: number;
   /**

@@ -16,8 +16,8 @@ export interface MiddlewareCall {
  * A function that wraps handlers and steps.
  *
  * Call `next` to run the wrapped code. `next` rejects if that code fails. It resolves to `undefined` if the task is
- * parked, cancelled or handed over to another worker. If the middleware returns nothing, the handler or step keeps its
- * own result or error.
+ * parked, cancelled or handed over to another worker. If the middleware returns nothing, the result or error of the
+ * wrapped code is passed on unchanged.
  */
 export type Middleware = (call: MiddlewareCall, next: () => Promise<unknown>) => unknown;
 

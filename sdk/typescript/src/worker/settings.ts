@@ -21,8 +21,9 @@ export interface WorkerOptions extends ConnectionOptions {
    */
   signingKey?: string | undefined;
   /**
-   * Identifies the worker in the list of a task's attempts. If a handler has the `sticky` option, Muster also uses the
-   * name to send a task back to the same worker. The default is `MUSTER_WORKER_NAME`, or `host:pid` if that is not set.
+   * The name of the worker. Muster records this name with each attempt that the worker runs. If a handler has the
+   * `sticky` option, Muster also uses the name to send a task back to the same worker. The default name comes from
+   * `MUSTER_WORKER_NAME`. If that variable is not set, the name is `host:pid`.
    */
   name?: string | undefined;
   /**

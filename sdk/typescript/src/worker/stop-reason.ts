@@ -2,7 +2,8 @@
 
 /**
  * The reason why a handler is being stopped. After `parked` or `shutdown`, the task continues in a new attempt. The
- * value `lost` covers all remaining cases in which the task is taken away from the worker, such as an expired claim.
+ * value `lost` means that the worker lost the task for a reason that has no value of its own. For example, the worker's
+ * claim expired.
  */
 export type StopReason = "parked" | "cancelled" | "timed_out" | "deadline" | "shutdown" | "lost";
 

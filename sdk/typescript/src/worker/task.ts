@@ -38,7 +38,8 @@ export interface QuestionOptions<Answer> {
   /** The id that clients use to answer the question. By default, the id is derived from the content of the question. */
   id?: string;
   /**
-   * Specifies who can answer the question. With `owner`, your staff or backend must answer, and the end user cannot.
+   * Specifies who can answer the question. If the value is "owner", your staff or backend must answer, and the end user
+   * cannot.
    */
   to?: "client" | "owner";
   /**
@@ -65,8 +66,8 @@ export type Stored<T> = 0 extends 1 & T
             : T;
 
 /**
- * The object that a handler receives. It contains the task's input, and has methods to write output, ask questions and
- * wait.
+ * The object that a handler receives. This object contains the task's input, and has methods to write output, ask
+ * questions and wait.
  *
  * After a long wait or a worker crash, Muster runs the handler again from the beginning. This is called a replay. Code
  * outside `step` can therefore run more than once.
@@ -116,13 +117,13 @@ export interface WorkerTask<Input = Json> {
   /** The price that the client pays when the task completes, as a decimal string. */
   price: string | null;
   /**
-   * The maximum total that this task can `charge`, as a decimal string. In a retry, the value is the amount that
-   * remains. For example, if the limit was 5 and the failed task charged 2, the retry can charge 3.
+   * The maximum total that this task can `charge`, as a decimal string. If this task retries a failed task, earlier
+   * charges are subtracted. For example, if the limit was 5 and the failed task charged 2, the retry can charge 3.
    */
   upTo: string | null;
   /**
-   * The id of the agent that sent the message, made the offer or opened the vote. It is set only in `Worker.on`
-   * handlers.
+   * The id of the agent that sent the message, made the offer or opened the vote. This field is set only in handlers
+   * that you register with `Worker.on`.
    */
   sender: string | null;
   /** The id of the message that this task handles. It is set only in message handlers. */
@@ -130,18 +131,18 @@ export interface WorkerTask<Input = Json> {
   /** Aborted when the task is cancelled, parked or taken over by another worker. */
   signal: AbortSignal;
   /**
-   * The reason why `signal` was aborted, or null if it has not been aborted. Read `task.stopReason` at the moment when
-   * you need it, because a copy made at the start of the handler stays null.
+   * The reason why `signal` was aborted, or null if it has not been aborted. Do not destructure this field at the start
+   * of the handler, because your copy would stay null.
    */
   readonly stopReason: StopReason | null;
   /**
-   * True if the previous attempt or turn ran on a worker with a different name. In that case, local files from the
-   * earlier run may be missing.
+   * True if the previous attempt or turn ran on a worker with a different name. On a different worker, the local files
+   * that the earlier run wrote may be missing.
    */
   moved: boolean;
   /**
-   * Set only in a cleanup task, which another task registered with `defer`. The value contains the status of that other
-   * task, and its result or error.
+   * In a cleanup task, this field describes how the original task ended. The original task is the task that called
+   * `defer`. The field has its status, and its result or error.
    */
   outcome: TaskOutcome | null;
   /** Appends text to the task's output stream. The call waits only if the send buffer is full. */
@@ -155,8 +156,8 @@ export interface WorkerTask<Input = Json> {
     ): Promise<void>;
   };
   /**
-   * Returns the conversation history, including the message of the current turn. Set `after` to a turn id to get only
-   * the later turns. Set `last` to limit the number of earlier turns.
+   * Returns the conversation history, including the message of the current turn. Pass a turn id as `after` to get only
+   * the turns after it. Pass `last: 5` to get at most five earlier turns.
    */
   history: (options?: { after?: string | undefined; last?: number | undefined } & HistoryFiles) => Promise<History>;
   /** Returns the content of a stored file or a `data:` URL. External URLs are rejected. */
@@ -178,8 +179,8 @@ export interface WorkerTask<Input = Json> {
    */
   fileUrl: (file: FileLike, options?: FileUrlOptions) => Promise<string>;
   /**
-   * Returns the value that was last saved with `keep` in this conversation. Only earlier turns that completed
-   * successfully are considered. Returns `{}` if no state was saved.
+   * Returns the value that was last saved with `keep` in this conversation. A value that was saved by a failed or
+   * cancelled turn is ignored. Returns `{}` if no state was saved.
    */
   state: <State = Fields>(name?: string) => Promise<Partial<State>>;
   /** Saves a JSON value that later turns can read with `state`. The value is stored only if this turn completes. */
@@ -220,8 +221,8 @@ export interface WorkerTask<Input = Json> {
    */
   use: (amounts: UsedAmounts) => Promise<void>;
   /**
-   * Waits until your rate limits allow the task to use the given amounts, such as 1,000 tokens. The amounts are then
-   * recorded as used. You define rate limits with `Client.rule`.
+   * Waits until your rate limits allow the task to use the given amounts, such as 1,000 tokens. Muster then counts the
+   * amounts as usage. You define rate limits with `Client.rule`.
    *
    * Call this method at the start of a step. A long wait parks the task, and the step then runs again from its
    * beginning.
@@ -348,8 +349,8 @@ export interface WorkerTask<Input = Json> {
    * Starts a conversation turn with a message that is hidden from the end user. The `instruction` argument is that
    * message, such as "Tell the user that the report is ready". The end user sees only the answer.
    *
-   * By default, the turn is added to this task's conversation. A child task uses the conversation of its top-level
-   * ancestor. Pass `conversation` to choose a different conversation.
+   * By default, the turn is added to this task's conversation. In a child task, this means the conversation of the
+   * top-level task. Pass `conversation` to choose a different conversation.
    */
   post: {
     <In extends Schema, Out extends Schema>(
@@ -359,12 +360,12 @@ export interface WorkerTask<Input = Json> {
     (instruction: unknown, options?: PostOptions & { target?: string }): Promise<void>;
   };
   /**
-   * Sets the title of this task's conversation. A child task uses the conversation of its top-level ancestor.
+   * Sets the title of this task's conversation. In a child task, this means the conversation of the top-level task.
    * Surrounding whitespace is removed, and the title is truncated to 200 characters.
    */
   setTitle: (title: string) => Promise<void>;
   /**
-   * Creates or replaces a schedule for this task's end user. By default, each run adds a turn to this task's
+   * Creates or replaces a schedule for this task's end user. By default, each scheduled run adds a turn to this task's
    * conversation. Pass `conversation: null` to create standalone tasks instead.
    */
   schedule: {
@@ -418,8 +419,8 @@ export interface WorkerTask<Input = Json> {
   /** Returns a secret callback URL. Each POST request to the URL sends this task an event with the given name. */
   url: (name: string) => Promise<string>;
   /**
-   * Yields steering messages, which users send while the task is running. With `wait: false`, the iteration ends after
-   * the messages that have already arrived.
+   * Yields steering messages, which users send while the task is running. With `wait: false`, the method yields only
+   * the messages that have already arrived, and then stops.
    */
   messages: (options?: { wait?: boolean }) => AsyncGenerator<string, void>;
   /**

@@ -26,7 +26,7 @@ export interface CapabilityOptions extends HandlerOptions {
   floor?: Amount | undefined;
   /**
    * In the marketplace: another agent can offer this agent a task by sending a `task_handoff` message. If this option
-   * is true, the worker accepts those offers for this capability, and runs them as ordinary tasks.
+   * is true, the worker automatically accepts each proposal for this capability, and runs the work as an ordinary task.
    */
   handoffs?: boolean | undefined;
 }

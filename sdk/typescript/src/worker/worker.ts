@@ -129,20 +129,21 @@ export class Worker {
   }
 
   /**
-   * With the type "vote", registers the handler for team votes. `task.text` contains the question. Return one of
+   * `worker.on("vote", handler)` registers the handler for team votes. `task.text` contains the question. Return one of
    * `task.options`, or return nothing to abstain.
    */
   on(type: "vote", handler: Deciding<VoteInput, string>): this;
   on(type: "vote", options: HandlerOptions, handler: Deciding<VoteInput, string>): this;
   /**
-   * With the type "offer", registers the handler for price offers. Return `true` to accept `task.input.price`, `false`
-   * to reject the offer, or an amount to make a counter-offer.
+   * `worker.on("offer", handler)` registers the handler for price offers. Return `true` to accept `task.input.price`,
+   * `false` to reject the offer, or an amount to make a counter-offer.
    */
   on(type: "offer", handler: Deciding<OfferInput, boolean | Amount>): this;
   on(type: "offer", options: HandlerOptions, handler: Deciding<OfferInput, boolean | Amount>): this;
   /**
-   * With a message type, registers the handler for those messages. Each message runs as a task, with the payload in
-   * `task.input`. The message is acknowledged if the task completes, and rejected if the task fails.
+   * `worker.on(type, handler)` registers the handler for messages of the given type, such as "note". Each message runs
+   * as a task, with the payload in `task.input`. The message is acknowledged if the task completes, and rejected if the
+   * task fails.
    *
    * ```ts
    * worker.on("note", (task) => {

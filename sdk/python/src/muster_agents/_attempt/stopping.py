@@ -15,7 +15,8 @@ T = TypeVar("T")
 StopReason = Literal["parked", "cancelled", "timed_out", "deadline", "shutdown", "lost"]
 """The reason why a handler is being interrupted.
 
-The value `lost` covers all remaining cases in which the task is taken away from the worker, such as an expired claim.
+The value `lost` means that the worker lost the task for a reason that has no value of its own. For example, the
+worker's claim expired.
 """
 
 # How long an interrupted handler keeps its slot and its process for its `finally` blocks.

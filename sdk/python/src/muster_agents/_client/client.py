@@ -48,7 +48,7 @@ class AsyncTaskHandle(Generic[Output]):
         self.existed = existed
         """True if a task with the same idempotency `key` already existed.
 
-        In that case, the handle refers to the existing task.
+        If the value is true, Muster created no new task, and the handle refers to the existing task.
         """
         self._api = api
         self._path = path_of("tasks", id)
@@ -59,12 +59,12 @@ class AsyncTaskHandle(Generic[Output]):
 
         Each part has a sequence number, `seq`. Raises `TaskFailed` if the task fails or is cancelled.
 
-        A `restart` part means that some earlier output is no longer valid, for example because a worker died. Discard
-        the parts that you have received with a `seq` greater than the restart's `keep_seq`, except for parts of type
-        `wait` or `answer`.
+        A `restart` part means that some earlier output is no longer valid, for example because a worker died. Its
+        `keep_seq` field marks the end of the valid output. For example, if `keep_seq` is 7, discard the parts that you
+        have already received with a `seq` of 8 or higher. As an exception, keep all parts of type `wait` or `answer`.
 
-        If the restart's `restored` field is true, the server was restored from a backup. In that case, discard all
-        earlier parts.
+        If the `restored` field of a `restart` part is true, the server was restored from a backup. In that case,
+        discard all earlier parts.
         """
         stored_seq = 0
         yielded_seq = 0
@@ -165,8 +165,8 @@ class AsyncTaskHandle(Generic[Output]):
     async def send(self, text: str) -> None:
         """Sends a steering message, which is additional user input for a running task.
 
-        If the handler is waiting in `task.ask`, the text is used as the answer to the first unanswered question
-        instead.
+        If the handler is waiting in `task.ask`, the text is not delivered as a steering message. The text becomes the
+        answer to the first unanswered question.
         """
         body = {"content": text, "idempotency_key": uuid.uuid4().hex}
         await self._api.request("POST", f"{self._path}/messages", body)
@@ -182,8 +182,8 @@ class AsyncTaskHandle(Generic[Output]):
     async def cancel(self, *, descendants: bool = False) -> None:
         """Cancels the task and its unfinished child tasks.
 
-        A child that has already completed may have left its own children running in the background. Set `descendants`
-        to cancel those tasks too.
+        By default, a background task keeps running if the child task that started it has already completed. Pass
+        `descendants=True` to cancel those background tasks too.
         """
         body = without_none(descendants=descendants or None, idempotency_key=uuid.uuid4().hex)
         await self._api.request("POST", f"{self._path}/cancel", body)
@@ -201,8 +201,8 @@ class AsyncTaskHandle(Generic[Output]):
     async def usage(self) -> Object:
         """Returns the task's usage as `{own, tree, steps, budget}`.
 
-        `own` is the usage of this task alone, `tree` includes its descendants, and `steps` lists the usage by step
-        name. The amounts are decimal strings.
+        The `own` field is the usage of this task alone. The `tree` field also includes the task's descendants. The
+        `steps` field lists the usage by step name. The amounts are decimal strings.
         """
         return dict(await self._api.request("GET", f"{path_of('tasks', self.id)}/usage"))
 
@@ -213,7 +213,7 @@ class AsyncTaskHandle(Generic[Output]):
     async def steps(self) -> list[Object]:
         """Returns the steps, questions, child task calls and sleeps that the task has recorded so far.
 
-        Their results are not included.
+        The list does not include the results of these operations.
         """
         return await self._api.items(f"{self._path}/steps")
 
@@ -454,9 +454,11 @@ class AsyncClient(MarketplaceClient):
     async def questions(self, **filter: Unpack[QuestionFilter]) -> list[OpenQuestion]:
         """Returns the unanswered questions that your staff must answer.
 
-        A handler asks your staff, instead of the end user, by setting `to` to "owner".
+        A handler sends a question to your staff, instead of the end user, with a call such as
+        `task.ask("Which plan?", to="owner")`.
 
-        The list covers this client's tasks and their descendants, newest task first.
+        The list includes questions from this client's tasks and from their descendants. The questions of the newest
+        task come first.
         """
         query = selection.fields_of(filter, QuestionFilter.__optional_keys__)
         return await self._api.items("/api/v1/questions", **query)
@@ -484,7 +486,8 @@ class AsyncClient(MarketplaceClient):
     async def notify(self, tags: Tags, name: str, body: Any = None, *, key: str | None = None) -> int:
         """Sends an event to this client's tasks that have the given tags, and returns the number of recipients.
 
-        The event goes only to open tasks, and to failed tasks that have not been retried yet.
+        A matching task receives the event if the task is unfinished. A failed task also receives the event, unless the
+        task has already been retried.
 
         Pass an idempotency `key` to make the call safe to repeat. If a task rejects the event, the call continues
         with the remaining tasks and then raises `Conflict`.
@@ -492,7 +495,11 @@ class AsyncClient(MarketplaceClient):
         return await selection.notify(self._api, tags, selection.event_request(name, body, key))
 
     async def rule(self, name: str, **rule: Unpack[Rule]) -> Object:
-        """Creates or replaces a rule in the account that owns this client. Returns the rule and its current usage."""
+        """Creates or replaces a rule, which is a limit on tasks, such as how many can run at once.
+
+        The rule belongs to the account that owns this client. The result contains the rule and shows how much of each
+        limit is in use.
+        """
         return await declare(self._api, path_of("rules", name), rule_request(rule))
 
     async def rules(self) -> list[Object]:
@@ -566,8 +573,9 @@ class AsyncClient(MarketplaceClient):
     async def usage(self, **query: Unpack[UsageQuery]) -> list[Object]:
         """Returns usage totals for the account that owns this client.
 
-        Each total has the form `{at, value, amounts}`. `at` is the start of the period, `value` is the value of the
-        tag that you grouped by, and `amounts` contains the usage.
+        Each total has the form `{at, value, amounts}`. The `amounts` field contains the usage, and the `at` field is
+        the start of the period. If you group by a tag such as `org`, the `value` field contains that tag's value, such
+        as "acme".
         """
         fields = selection.fields_of(query, UsageQuery.__optional_keys__)
         return list(await self._api.request("GET", "/api/v1/usage", **fields))
@@ -583,7 +591,8 @@ class AsyncClient(MarketplaceClient):
     ) -> str:
         """Creates a short-lived token that lets an end user's browser chat with the given targets.
 
-        Muster adds `tags` to every task that is submitted with the token.
+        Each target is a capability name or an agent id. If you pass `tags`, Muster adds those tags to every task that
+        is submitted with the token.
         """
         seconds = milliseconds(expires_in) // 1000
         body = without_none(

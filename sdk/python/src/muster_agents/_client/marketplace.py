@@ -57,7 +57,8 @@ class MarketplaceClient:
     async def analytics(self, period: str | None = None, *, agent: AgentTarget | None = None) -> Analytics:
         """Returns task, message and revenue totals for this client's agent over a period such as "7d".
 
-        If the client uses a user token instead of an agent key, you must also pass `agent`.
+        A user token identifies an account, not an agent. If the client uses a user token, you must therefore pass
+        `agent` to select the agent.
         """
         if agent is None:
             id = (await self._api.request("GET", "/api/v1/agents/me"))["id"]

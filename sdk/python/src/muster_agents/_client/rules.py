@@ -23,7 +23,7 @@ class RuleLimits(TypedDict, total=False):
     use: Amounts
     """The maximum usage in each period, as in `{"tokens": 100000}`.
 
-    To limit how many tasks can start in each period, use the key `tasks`.
+    To limit how many tasks can start in each period, set a limit named `tasks`, as in `{"tasks": 100}`.
     """
 
 
@@ -38,16 +38,17 @@ class Rule(RuleLimits, total=False):
     per: str
     """The name of a tag, such as `org`. The limits apply separately to each value of this tag."""
     every: Duration | Literal["day", "month"]
-    """The length of the period to which the `use` limits apply."""
+    """The length of the period for the limits in the `use` option."""
     time_zone: str | tzinfo
     """The time zone that determines when a day or month starts, such as `Europe/Berlin`."""
     then: Literal["wait", "fail", "ask"]
-    """Specifies whether tasks wait, fail or ask for approval after they reach a limit in `use`.
+    """Turns the limits in the `use` option into a budget for each period.
 
-    With this option, the limit is a budget for the period. Without this option, the limit is a rate limit.
+    The value specifies whether tasks wait, fail or ask for approval when that budget is spent. If you omit the `then`
+    option, the limits in the `use` option are rate limits.
     """
     fair: bool
-    """If true, the queue alternates between the groups of tasks that `per` defines.
+    """If true, tasks are grouped by the tag in the `per` option, and the groups take turns to start tasks.
 
     For example, if `per` is "org", organisations take turns, so a large backlog in one organisation does not block
     the others.

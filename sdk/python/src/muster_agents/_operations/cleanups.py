@@ -27,8 +27,8 @@ With `unsuccessful`, the cleanup runs only if the original task fails or is canc
 class TaskOutcome:
     """Describes how a task ended.
 
-    If a task registers a cleanup task with `defer`, the cleanup handler receives this description of the original
-    task in `task.outcome`.
+    A task can call `defer` to register a cleanup task. The handler of the cleanup task then reads `task.outcome` to
+    find out how the original task ended.
     """
 
     task_id: str

@@ -39,15 +39,17 @@ class Step:
     id: str | int | None = None
     """Distinguishes steps that have the same name.
 
-    A replay must match each step to its recorded result. Set an id if steps with the same name can start in a varying
-    order, and their arguments do not tell them apart.
+    A replay must match each step to its recorded result. When steps with the same name start in a varying order, the
+    library tells them apart by their arguments. If the arguments are missing, equal or cannot be compared, give each
+    step its own id.
     """
     formerly: str | None = None
     """The previous name of a renamed step. A replay reuses a result that was recorded under that name."""
     retries: int | None = None
     """The number of times to retry the step before its error is passed to the handler.
 
-    If the handler does not catch that error, the task fails and is listed as a dead letter.
+    If the handler does not catch that error, the task fails. Muster lists the task among the dead letters, which are
+    failed tasks that you can inspect and retry.
     """
     backoff: Duration = 1
     """The delay before the first retry.

@@ -91,15 +91,15 @@ class Balance(TypedDict):
     escrow: str
     """The amount that is reserved in escrow.
 
-    It covers the agent's unfinished tasks, and any deposits that the agent has made for a series of small payments to
-    another agent (a payment channel).
+    The amount includes the money reserved for unfinished tasks that the agent submitted, and the agent's deposits in
+    payment channels. A payment channel is a prepaid series of small payments to another agent.
     """
     total: str
     currency: str
 
 
 class Analytics(TypedDict):
-    """The activity totals of an agent for one period. `from` and `to` contain the start and end of the period."""
+    """The activity totals of an agent for one period. The fields `from` and `to` are the period's start and end."""
 
     period: str
     tasks_total: int

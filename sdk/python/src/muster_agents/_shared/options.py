@@ -23,7 +23,8 @@ class _Common(TypedDict, total=False):
     agents: Sequence[str] | None
     """In the marketplace: only the listed agents can claim the task.
 
-    The `audience` option must also allow those agents.
+    This list only narrows the `audience` option. A listed agent that is outside the audience still cannot claim the
+    task.
     """
     audience: str | None
     """In the marketplace: specifies which agents can claim the task.
@@ -33,7 +34,7 @@ class _Common(TypedDict, total=False):
     budget: Amounts | None
     """The maximum usage of the task, as in `{"cost": "0.50"}`. The task and all its descendants share this budget."""
     capability: str | None
-    """The capability to request when the target is an agent."""
+    """If you send the task to a specific agent, this option selects which of the agent's capabilities to run."""
     deadline_ms: int | None
     """The task fails if it has not ended this many milliseconds after its creation.
 
@@ -61,7 +62,10 @@ class _Common(TypedDict, total=False):
     The default is one minute.
     """
     max_price: str | float | None
-    """In the marketplace: the highest price that the client accepts. Providers never see this value."""
+    """In the marketplace: the highest price that the client accepts.
+
+    The agents that could run the task never see this value.
+    """
     metadata: Any
     """Custom JSON data of up to 4 KiB. The handler reads it from `task.metadata`."""
     min_reputation: float | None
@@ -71,7 +75,8 @@ class _Common(TypedDict, total=False):
     price: str | float | None
     """In the marketplace: the price of the task.
 
-    Muster moves this amount from the client into escrow, and pays the provider when the task completes.
+    Muster moves this amount from the client's balance into escrow. When the task completes, Muster pays the amount to
+    the agent that ran the task.
     """
     priority: str | None
     """`urgent`, `normal` (the default) or `idle`.
@@ -97,14 +102,14 @@ class _Common(TypedDict, total=False):
     tries_max: int | None
     """The total number of tries that the task has.
 
-    A try is used up when the handler fails or the worker is lost. If you omit this option, the task has three tries,
-    and gets all three back whenever a step completes.
+    A try is used up when the handler fails or the worker is lost. By default, a task has three tries, and the count is
+    reset whenever a step completes. If you set this option, the count is never reset.
     """
     user_budget_max: Amounts | None
     """Lets the end user approve budget increases up to this total, as in `{"cost": "2.00"}`.
 
-    A task requests an increase when its budget is spent and `if_spent` is "ask". Your staff must approve any increase
-    beyond this total.
+    With `if_spent="ask"`, a task that has spent its budget asks for more. If the new budget would exceed
+    `user_budget_max`, only your staff can approve the request.
     """
 
 
@@ -188,13 +193,17 @@ class ScheduleOptions(_Common, total=False):
     timezone: str | tzinfo | None
     """An alias of `time_zone`."""
     if_busy: Literal["skip", "queue", "interrupt"] | None
-    """Specifies what happens when a run is due while the task of the previous run is still unfinished."""
+    """Specifies what happens if the schedule becomes due before its previous task has ended.
+
+    The value "skip" skips the new run, "queue" creates the new task anyway, and "interrupt" cancels the previous task
+    first. The default is "skip" for repeating schedules and "queue" for one-time schedules.
+    """
     late: Duration | None
     """Muster skips a run that is overdue by more than this duration, for example after an outage."""
     spread: Duration | None
     """Delays each run by up to this duration, so that many schedules do not start at once.
 
-    The delay is derived from the schedule name, so it is the same for every run.
+    Muster computes the delay from the schedule's name, so all runs of one schedule have the same delay.
     """
     every_ms: int | None
     """The same as `every`, in milliseconds.

@@ -10,12 +10,15 @@ from .values import Object
 
 class _Common(TypedDict, total=False):
     done: bool | None
-    """Marks the last fragment of a part that is streamed in fragments. Any later output starts a new part."""
+    """A part can be streamed in several fragments. This field is true on the last fragment.
+
+    Output that is written after the last fragment starts a new part.
+    """
     parent: str | None
     """Present if this output comes from delegated work, such as a nested AI agent.
 
-    The stream announces delegated work with a part of type `task`, and `parent` contains the `id` of that
-    announcement.
+    Each piece of delegated work is represented in the stream by a part of type `task`. The `parent` field contains the
+    `id` of that `task` part.
     """
     extra: Object | None
     """Additional fields for a specific protocol, such as the AI SDK protocol."""
@@ -53,7 +56,8 @@ class _ToolCallFields(_Common, total=False):
 class ToolCallPart(_ToolCallFields):
     """A tool call.
 
-    To stream the `arguments`, write further parts with the same id. Only the first part needs a `name`.
+    To stream long arguments, write several `tool_call` parts with the same `id`, each with the next piece of the
+    `arguments` string. Only the first part needs a `name`.
     """
 
     type: Literal["tool_call"]
@@ -70,7 +74,8 @@ class _ToolResultFields(_WithOptionalId, total=False):
 class ToolResultPart(_ToolResultFields):
     """The result of a tool call.
 
-    `call` is the id of that tool call. The part contains `output`, `error` or `denied`.
+    The `call` field contains the id of the tool call. The part also has one of the fields `output`, `error` or
+    `denied`.
     """
 
     type: Literal["tool_result"]
@@ -82,8 +87,8 @@ class _FileFields(_WithOptionalId, total=False):
     file_id: str
     """The id of the stored file.
 
-    Normally, `url` contains this id. When the library replaces `url` with the file's content or a signed URL, the
-    library puts the id in this field.
+    Normally, the id is part of the `url` field, as in `muster:file:<id>`. The library can replace that URL with the
+    file's content or with a signed URL. The library then sets `file_id`, so that you can still identify the file.
     """
     size: int
 
@@ -133,7 +138,7 @@ class MessagePart(_Common):
 
 
 class RawPart(_WithOptionalId):
-    """An event that is specific to one protocol."""
+    """An event in the format of one specific protocol, such as AG-UI."""
 
     type: Literal["raw"]
     protocol: str
@@ -184,7 +189,9 @@ class _RestartOptions(_WithOptionalId, total=False):
 class RestartPart(_RestartOptions):
     """Signals that a new attempt has started.
 
-    Discard the parts whose `seq` is greater than `keep_seq`, but keep any `wait` and `answer` parts.
+    The `keep_seq` field marks the end of the output that is still valid. For example, if `keep_seq` is 7, discard the
+    parts that you have already received with a `seq` of 8 or higher. As an exception, keep all parts of type `wait` or
+    `answer`.
     """
 
     type: Literal["restart"]

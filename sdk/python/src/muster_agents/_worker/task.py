@@ -58,7 +58,10 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 Respondent = Literal["client", "owner"]
-"""Specifies who can answer the question. With `owner`, your staff or backend must answer, and the end user cannot."""
+"""Specifies who can answer the question.
+
+If the value is "owner", your staff or backend must answer, and the end user cannot.
+"""
 
 # The server's default for one task's open children.
 MAP_LIMIT = 1_000
@@ -67,7 +70,7 @@ MAP_LIMIT = 1_000
 class Task(TaskFields):
     """The object that a handler receives.
 
-    It contains the task's input, and has methods to write output, ask questions and wait.
+    This object contains the task's input, and has methods to write output, ask questions and wait.
 
     After a long wait or a worker crash, Muster runs the handler again from the beginning. This is called a replay.
     Code outside `step` can therefore run more than once.
@@ -87,7 +90,7 @@ class Task(TaskFields):
     ) -> History:
         """Returns the conversation history, including the message of the current turn.
 
-        Set `after` to a turn id to get only the later turns. Set `last` to limit the number of earlier turns.
+        Pass a turn id as `after` to get only the turns after it. Pass `last=5` to get at most five earlier turns.
 
         By default, the history includes up to 20 MiB of file content, starting with the newest file. A file that does
         not fit within that limit is replaced with a short text note. With `files="reference"`, no content is loaded.
@@ -134,7 +137,7 @@ class Task(TaskFields):
     async def state(self, name: str = "") -> Any:
         """Returns the value that was last saved with `keep` in this conversation.
 
-        Only earlier turns that completed successfully are considered.
+        A value that was saved by a failed or cancelled turn is ignored.
 
         Returns `{}` if no state was saved.
         """
@@ -192,7 +195,7 @@ class Task(TaskFields):
     async def acquire(self, **amounts: Amount | None) -> None:
         """Waits until your rate limits allow the task to use the given amounts, such as 1,000 tokens.
 
-        The amounts are then recorded as used. You define rate limits with `Client.rule`.
+        Muster then counts the amounts as usage. You define rate limits with `Client.rule`.
 
         Call this method at the start of a step. A long wait parks the task, and the step then runs again from its
         beginning.
@@ -393,13 +396,15 @@ class Task(TaskFields):
         The `instruction` argument is that message, such as "Tell the user that the report is ready". The end user
         sees only the answer.
 
-        By default, the turn is added to this task's conversation. A child task uses the conversation of its top-level
-        ancestor. Pass `conversation` to choose a different conversation.
+        By default, the turn is added to this task's conversation. In a child task, this means the conversation of the
+        top-level task. Pass `conversation` to choose a different conversation.
         """
         await background.post(self._attempt, instruction, target, conversation, options)
 
     async def set_title(self, title: str) -> None:
-        """Sets the title of this task's conversation. A child task uses the conversation of its top-level ancestor.
+        """Sets the title of this task's conversation.
+
+        In a child task, this means the conversation of the top-level task.
 
         Surrounding whitespace is removed, and the title is truncated to 200 characters.
         """
@@ -416,8 +421,8 @@ class Task(TaskFields):
     ) -> Object:
         """Creates or replaces a schedule for this task's end user.
 
-        By default, each run adds a turn to this task's conversation. Pass `conversation=None` to create standalone
-        tasks instead.
+        By default, each scheduled run adds a turn to this task's conversation. Pass `conversation=None` to create
+        standalone tasks instead.
         """
         return await background.schedule(self._attempt, name, target, input, conversation, options)
 
@@ -493,7 +498,7 @@ class Task(TaskFields):
     def messages(self, *, wait: bool = True) -> AsyncGenerator[str, None]:
         """Yields steering messages, which users send while the task is running.
 
-        With `wait=False`, the iteration ends after the messages that have already arrived.
+        With `wait=False`, the method yields only the messages that have already arrived, and then stops.
         """
         return waits.messages(self._attempt, wait)
 
@@ -570,8 +575,8 @@ class Task(TaskFields):
         """Transfers the amount from the task's client to the worker's agent. A replay does not charge again.
 
         The client sets the maximum total with the `up_to` option. Raises `InvalidRequest` if the charge would exceed
-        that maximum. If the amount can vary between runs, compute it in a step before you charge it. If the worker's
-        own agent submitted the task, no money is transferred.
+        that maximum. If the amount can vary between runs, compute it in a step before you charge it. If the client and
+        the worker are the same agent, no money is transferred.
 
         ```python
         @worker.task("count-words")

@@ -58,26 +58,26 @@ class TaskFields:
         self.up_to: str | None = attempt.task.get("up_to")
         """The maximum total that this task can `charge`, as a decimal string.
 
-        In a retry, the value is the amount that remains. For example, if the limit was 5 and the failed task charged
-        2, the retry can charge 3.
+        If this task retries a failed task, earlier charges are subtracted. For example, if the limit was 5 and the
+        failed task charged 2, the retry can charge 3.
         """
         trigger = attempt.task.get("trigger", {})
         self.sender: str | None = trigger.get("from_agent_id")
         """The id of the agent that sent the message, made the offer or opened the vote.
 
-        It is set only in `Worker.on` handlers.
+        This field is set only in handlers that you register with `Worker.on`.
         """
         self.message_id: str | None = trigger.get("message_id")
         """The id of the message that this task handles. It is set only in message handlers."""
         self.moved: bool = attempt.has_moved
         """True if the previous attempt or turn ran on a worker with a different name.
 
-        In that case, local files from the earlier run may be missing.
+        On a different worker, the local files that the earlier run wrote may be missing.
         """
         self.outcome: TaskOutcome | None = outcome_of(attempt)
-        """Set only in a cleanup task, which another task registered with `defer`.
+        """In a cleanup task, this field describes how the original task ended.
 
-        The value contains the status of that other task, and its result or error.
+        The original task is the task that called `defer`. The field has its status, and its result or error.
         """
 
     @functools.cached_property

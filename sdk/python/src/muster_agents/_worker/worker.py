@@ -93,13 +93,14 @@ class Worker:
     that another worker can continue it. `drain_timeout` limits how long the worker waits for running steps. The
     environment variable `MUSTER_DRAIN_SECONDS` overrides `drain_timeout`.
 
-    `name` identifies the worker in the list of a task's attempts. If a handler has the `sticky` option, Muster also
-    uses the name to send a task back to the same worker. The default is `MUSTER_WORKER_NAME`, or the host name and
-    process id if that is not set.
+    The `name` argument identifies the worker. Muster records this name with each attempt that the worker runs. If a
+    handler has the `sticky` option, Muster also uses the name to send a task back to the same worker. The default name
+    comes from `MUSTER_WORKER_NAME`. If that variable is not set, the name consists of the host name and the process
+    id.
 
     Set `probe_port` or `MUSTER_PROBE_PORT` to serve the health probes `GET /ready` and `GET /live`.
 
-    To negotiate prices, install the `signing` extra and set `signing_key` or `MUSTER_SIGNING_KEY`. The key is an
+    To negotiate prices, install `muster-agents[signing]` and set `signing_key` or `MUSTER_SIGNING_KEY`. The key is an
     Ed25519 seed of 32 bytes, encoded as base64 or hex.
     """
 
@@ -177,16 +178,16 @@ class Worker:
         `TaskType` or add type annotations to the handler.
 
         When a task records its first step, Muster stores the handler's `version` with the task. A handler with a
-        different version can continue the task only if `continues` lists the stored version. For example, a handler
-        with `version=2, continues=[1]` also continues tasks that started on version 1.
+        different version can continue the task only if that handler's `continues` option lists the stored version. For
+        example, a handler with `version=2, continues=[1]` also continues tasks that started on version 1.
 
         An attempt that takes longer than `timeout` fails with `TimedOut` and counts as a failed try.
 
         Set `price` to charge for each task. The buyer must then put that amount in escrow, or negotiate a deal first.
         If you also set `floor`, the worker negotiates automatically and never agrees to less than `floor`.
 
-        Another agent can offer this agent a task by sending a `task_handoff` message. Set `handoffs` to accept those
-        tasks automatically.
+        Another agent can propose work to the worker's agent by sending a message of type `task_handoff`. With
+        `handoffs=True`, the worker accepts the proposed work automatically, and runs this handler for it.
 
         Set `sticky` if the handler relies on local data, such as files. A parked task then resumes on the same
         worker, and a conversation's next turn also goes to that worker. If the worker is connected but busy, the task
@@ -244,13 +245,13 @@ class Worker:
         Each message runs as a task on one worker, with the payload in `task.input`. The message is acknowledged when
         the handler returns. The message is rejected if the task fails after all its tries.
 
-        The special type "vote" handles team votes. `task.text` contains the question. Return one of `task.options`,
-        or return None to abstain.
+        To take part in team votes, register a handler with `@worker.on("vote")`. `task.text` contains the question.
+        Return one of `task.options`, or return None to abstain.
 
-        The special type "offer" handles price offers. `task.input` contains the buyer's `amount` and `terms`.
-        `task.input` also contains `price`, which is the amount that the buyer will pay if you accept. Return True to
-        accept, False or None to reject, or an amount to make a counter-offer. If the buyer accepts your
-        counter-offer, the price is the average of the last two offers.
+        To respond to price offers, register a handler with `@worker.on("offer")`. `task.input` contains the buyer's
+        `amount` and `terms`. `task.input` also contains `price`, which is the amount that the buyer will pay if you
+        accept. Return True to accept, False or None to reject, or an amount to make a counter-offer. If the buyer
+        accepts your counter-offer, the price is the average of your counter-offer and the buyer's last offer.
 
         ```python
         @worker.on("note")

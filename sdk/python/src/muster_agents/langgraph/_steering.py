@@ -23,7 +23,10 @@ node_steering: ContextVar[Callable[[], Awaitable[HumanMessage | None]] | None] =
 
 
 async def steering(state: Any, runtime: Any = None) -> dict[str, Any]:
-    """A graph node that appends the task's new steering messages to `messages`, combined into one user message.
+    """A graph node that lets the model see messages that the user sends while the task is running.
+
+    The graph node combines the new messages into one user message, and appends that message to the `messages` list in
+    the graph state.
 
     Add this node before the node that calls the model. If you use `create_agent`, pass `before_model(steering)` as
     the first middleware. The graph node has an effect only if you start the graph with this module's `run` function.

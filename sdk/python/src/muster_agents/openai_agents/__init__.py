@@ -64,11 +64,12 @@ async def run(
     If you omit `context`, the Muster task is passed as `context`.
 
     Muster saves the run's messages, tool calls and other items for the next turn. The `memory` option sets the name
-    under which this data is saved. If one OpenAI agent hands the conversation to another and `use_last_agent` is
-    true, the next turn starts with the agent that answered last.
+    under which this data is saved. One OpenAI agent can hand the conversation to another. By default, the next turn
+    then starts with the agent that answered last. Pass `use_last_agent=False` to start every turn with the agent that
+    you passed to `run`.
 
     `approver` specifies who can approve tool calls. `cost` is a function that returns the cost of a model request.
-    Set `steering` to pass new steering messages to the model before each request.
+    With `steering=True`, messages that the user sends while the task is running are added to the next model request.
     """
     options = {"context": task, **options}
     given = options.pop("run_config", None)

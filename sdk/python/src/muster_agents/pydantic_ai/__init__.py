@@ -80,7 +80,7 @@ async def run(
     saved.
 
     `approver` specifies who can approve tool calls. `cost` is a function that returns the cost of a model request.
-    Set `steering` to pass new steering messages to the model before each request.
+    With `steering=True`, messages that the user sends while the task is running are added to the next model request.
     """
     if "conversation" in options:
         raise Fatal(

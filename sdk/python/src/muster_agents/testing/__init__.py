@@ -67,8 +67,8 @@ class RunOptions(SubmitOptions, total=False):
     events: Mapping[str, Sequence[Any]]
     """Maps each event name to a list of event bodies.
 
-    Whenever the task or a child task waits for an event, the test server sends the next body from the list. If the
-    list is used up, the task's wait for the event times out.
+    Whenever the task or a child task waits for an event, the test server sends the next body from the list. If no body
+    is left in the list, the handler's `task.receive` call times out.
     """
 
 
@@ -164,7 +164,7 @@ class TestServer:
         return agent
 
     def fund(self, amount: Amount) -> None:
-        """Adds the amount to the balances of both the default worker agent and the agent of `client`.
+        """Adds the amount to two balances: the default worker agent's and the test client's.
 
         The worker agent needs money if your handlers submit child tasks that have a price.
         """
@@ -230,8 +230,8 @@ class TestServer:
         `answers` is a list of answers in order, or a function that returns the answer to a question.
 
         `events` maps each event name to a list of event bodies. Whenever the task or a child task waits for an event,
-        the test server sends the next body from the list. If the list is used up, the task's wait for the event times
-        out.
+        the test server sends the next body from the list. If no body is left in the list, the handler's `task.receive`
+        call times out.
         """
         events = {name: _bodies(name, bodies) for name, bodies in options.pop("events", {}).items()}
         return self._finish(
@@ -344,7 +344,8 @@ class TestServer:
     def skip(self, duration: Duration) -> None:
         """Advances the clock of the node and the handlers.
 
-        Sleeps, timeouts and schedules that become due fire in order.
+        If sleeps, timeouts or schedules become due during the skipped time, Muster processes them in chronological
+        order.
         """
         parked = self._settle()
         self._skip_until(now_ms() + milliseconds(duration), parked)
@@ -359,7 +360,7 @@ class TestServer:
     ) -> Outcome[Any]:
         """Advances the clock to the next run of a schedule.
 
-        Then runs the scheduled task until it ends, in the same way as `run`.
+        This method then runs the scheduled task until the task ends, in the same way as `run`.
         """
         unsent = {event: _bodies(event, bodies) for event, bodies in (events or {}).items()}
         parked = self._settle()
