@@ -254,7 +254,10 @@ onNode("fleet commands", [], (world) => {
     const skipped = await muster(["schedule", "run", "--id", id], { env: env(owner.token) });
     assert.deepEqual(
       [skipped.code, skipped.stderr],
-      [1, `muster: the run was skipped: the previous task ${started} was still open\n`],
+      [
+        1,
+        `muster: the schedule did not start a task, because the run was skipped: the previous task ${started} was still open\n`,
+      ],
     );
     assert.match(
       await text(["schedules", endUser], owner),

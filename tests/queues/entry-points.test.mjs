@@ -98,7 +98,7 @@ describe("queues by REST, MCP, webhooks and example workers", () => {
       await becomes(() => hosting.logs.split(`task ${task.id}`).length, 2);
     }
     const failed = await fleet.reaches(await fleet.give({ input: { how: "fail" }, tries_max: 2 }), "failed");
-    assert.match(failed.error.message, /attempt 2 .*out of ink/);
+    assert.match(failed.error.message, /attempt 2, .*out of ink/);
     const { id } = await fleet.give({ input: { how: "hang" } });
     await until("it has begun", () => hosting.logs.includes(`task ${id}`));
     await fleet.ok(fleet.client, `POST /${id}/cancel`);
