@@ -84,7 +84,10 @@ describe("typed input", () => {
       for (const terms of [{ budget: use }, { max_price: row.text }])
         check(row, await fleet.ask(fleet.client, "POST", { capability: "none", ...terms }));
     }
-    check({ rejected: "strings" }, await fleet.ask(fleet.client, "POST", { capability: "none", tags: { org: null } }));
+    check(
+      { rejected: "to be a string" },
+      await fleet.ask(fleet.client, "POST", { capability: "none", tags: { org: null } }),
+    );
   });
 
   test("rules and schedules accept the same time zones, and give the same advice", async () => {
@@ -175,7 +178,7 @@ describe("typed input", () => {
     for (const cron of ["*/90 * * * *", "0 */36 * * *", "0 0 */45 * *", "0 0 * * */14", "0/90 * * * * *"])
       check({ text: cron, rejected: "ambiguous" }, await declare("new", { cron }));
     await schedules.set("new", { cron: "*/60 */24 * * *" });
-    check({ rejected: "use cron" }, await declare("new", { every_ms: 86_400_000, time_zone: "Europe/Berlin" }));
+    check({ rejected: "use `cron`" }, await declare("new", { every_ms: 86_400_000, time_zone: "Europe/Berlin" }));
   });
 
   test("what an earlier release has stored keeps its meaning when it is declared again, with a warning", async () => {
@@ -192,7 +195,7 @@ describe("typed input", () => {
     await schedules.set("old", { every_ms: 60_000, task: { capability: "none" } });
     const schedule = await command("schedule", "set", "old", "none", "--every", "1M", "--time-zone", "Asia/Tokyo");
     assert.equal(schedule.data.every_ms, 60_000);
-    assert.match(schedule.text, /Warning: --every.*ambiguous.*\nWarning: .*time_zone/);
+    assert.match(schedule.text, /Warning: .*--every.*ambiguous.*\nWarning: .*time_zone/);
 
     const match = { org: "acme,plan=pro" };
     await rules.set("old", { ...DAILY, match, time_zone: "America/Panama" });
@@ -200,7 +203,7 @@ describe("typed input", () => {
     const terms = ["--use", "cost=1", "--every", "day", "--time-zone", "EST", "--match", "org=acme,plan=pro"];
     const rule = await command("rule", "set", "old", ...terms);
     assert.deepEqual([rule.data.time_zone, rule.data.match], ["EST", match]);
-    assert.match(rule.text, /Warning: --match.*\nWarning: .*America\/New_York/);
+    assert.match(rule.text, /Warning: .*--match.*\nWarning: .*America\/New_York/);
   });
 
   test("muster dev says what to do about a virtual environment named .env", async (t) => {

@@ -129,7 +129,7 @@ describe("turns", () => {
     const { status, text } = await open.ask("PUT /state", { state: "x".repeat(STATE_BYTES_MAX) });
     assert.deepEqual([status, text.includes("limits.turn_state_bytes_max")], [413, true]);
     for (let name = 0; name < 16; name += 1) await open.keep(1, `${name}`);
-    assert.match((await open.ask("PUT /state", { state: 1, name: "more" })).text, /at most 16 named states/);
+    assert.match((await open.ask("PUT /state", { state: 1, name: "more" })).text, /at most 16 different names/);
   });
 
   test("lose their states with an earlier turn, and with their conversation", async () => {

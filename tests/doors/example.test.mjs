@@ -464,7 +464,7 @@ test("the hooks of the list and of a task", async (t) => {
 test("the README's worker answers each door's program", async (t) => {
   const project = await Project.open(t, server);
   await symlink(path.join(import.meta.dirname, "node_modules"), project.home.file("node_modules"));
-  await project.start([PYTHON, "-c", (await codeBlocks("README.md", "Quick start"))[0].code]).says(/Serving/);
+  await project.start([PYTHON, "-c", (await codeBlocks("README.md", "Quick start"))[1].code]).says(/Serving/);
   for (const page of [
     "docs/endpoints/ag-ui.md",
     "docs/endpoints/a2a.md",

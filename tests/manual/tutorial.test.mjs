@@ -67,7 +67,7 @@ test("the tutorial and the guides run in the folder of `muster dev`", async (t) 
   });
 
   await t.test("the MCP configuration reaches the README's worker", async (t) => {
-    await project.start([PYTHON, "-c", (await examples("README.md", "Quick start"))[0]]).says(/Serving/);
+    await project.start([PYTHON, "-c", (await examples("README.md", "Quick start"))[1]]).says(/Serving/);
     const { MUSTER_URL, MUSTER_CLIENT_KEY } = project.env;
     const [json] = await examples("docs/mcp.md");
     const { url, headers } = JSON.parse(

@@ -70,7 +70,7 @@ describe("one store, through an upgrade and a rollback", () => {
   test("an upgrade that no node has begun cannot be finalized", async () => {
     await server.stop();
     await skipMinute();
-    await assertRefused(["store", "finalize"], /Upgrade the nodes first/, NEXT_RELEASE);
+    await assertRefused(["store", "finalize"], /Finish upgrading the nodes/, NEXT_RELEASE);
   });
 
   test("the previous release continues what the next one began, but does not copy its store", async (t) => {
@@ -105,6 +105,10 @@ describe("one store, through an upgrade and a rollback", () => {
 
   test("a store on which an earlier release ran the drill is refused", async () => {
     await query(server, `UPDATE meta SET value = ${bytes("0057")} WHERE key = 'drilled_at'`);
-    await assertRefused(["serve"], /was used with drills.next_release/, NEXT_RELEASE);
+    await assertRefused(
+      ["serve"],
+      /was used to rehearse an upgrade with the setting drills.next_release/,
+      NEXT_RELEASE,
+    );
   });
 });

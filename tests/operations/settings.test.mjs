@@ -61,7 +61,7 @@ test("a name beside a level is a module's, and one alone that would turn everyth
   await server.end();
   assert.match(server.logs, /"level":"WARN","message":"[^"]*not a log level[^"]*","word":"sqlx"/);
   assert.match(server.logs, /"level":"INFO"/);
-  assert.match(await configured({ MUSTER_LOG_LEVEL: "rusqlite" }), /refused: .*alone.*info,rusqlite/s);
+  assert.match(await configured({ MUSTER_LOG_LEVEL: "rusqlite" }), /refused: .*is not a log level.*info,rusqlite/s);
   assert.match(await configured({ MUSTER_LOG_LEVEL: "info,wran" }), /refused: .*"wran" is not a log level/s);
 });
 

@@ -98,7 +98,8 @@ onNode("requests", [], (world) => {
       options: (await app.call("POST", "/interventions", { to: "boss", question: "?", deadline_ms: 1, options: [] }))
         .body.message,
     };
-    for (const [field, message] of Object.entries(messages)) assert.match(message, new RegExp(`^${field} must `));
+    for (const [field, message] of Object.entries(messages))
+      assert.match(message.replaceAll("`", ""), new RegExp(`^${field} must `));
   });
 
   test("the defaults that OpenAPI states are those of the node", async () => {
@@ -119,16 +120,16 @@ onNode("requests", [], (world) => {
     });
     const lifetime = (await app.call("POST", "/tokens", { peerId: "a" })).body.expiresAt - Date.now() / 1_000;
     for (const [schema, field, sentence] of [
-      ["ChunkRequest", "kind", `\`${chunks[0].kind}\` (when absent)`],
+      ["ChunkRequest", "kind", `\`${chunks[0].kind}\` (default)`],
       [
         "TaskRequest",
         "audience",
-        `\`${(await world.ok("GET", "/queues", fleet.client)).find(({ capability }) => capability === fleet.capability).audience}\` (when absent`,
+        `The default, \`${(await world.ok("GET", "/queues", fleet.client)).find(({ capability }) => capability === fleet.capability).audience}\``,
       ],
-      ["TaskRequest", "lease_ms", isLeaseAMinute && "a minute when absent"],
+      ["TaskRequest", "lease_ms", isLeaseAMinute && "Defaults to one minute"],
       ["WorkRequest", "max", `defaults to ${claims.length}.`],
       ["MessageRequest", "delivery_guarantee", `\`${message.delivery_guarantee}\` without`],
-      ["TokenRequest", "expiresInSec", `${Math.round(lifetime / 60) * 60} when absent`],
+      ["TokenRequest", "expiresInSec", `Defaults to ${Math.round(lifetime / 60) * 60}.`],
     ]) {
       assert.ok(described(schema, field).includes(sentence), `${described(schema, field)} lacks ${sentence}`);
     }
