@@ -36,6 +36,7 @@ interface Place {
   generation: number;
 }
 
+/** @internal Its type must stay out of the declarations, which projects without Node's types also load. */
 export const currentPlace = new AsyncLocalStorage<Place>();
 
 /** Keeps a line with the task whose handler is running, if any. */
