@@ -300,7 +300,7 @@ test("it says what is missing", async (t) => {
 });
 
 test("the same holds under pytest", async (t) => {
-  assert.equal(await pytest(t, ["tests/libraries/programs/test_kit.py"]), 16);
+  assert.equal(await pytest(t, ["tests/libraries/programs/test_kit.py"]), 17);
 });
 
 test("under pytest, the kit serves other owners' agents and compares the ledger", async (t) => {

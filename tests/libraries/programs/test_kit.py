@@ -298,3 +298,19 @@ def test_a_schedule_takes_milliseconds_and_runs_once_if_the_answer_is_lost(muste
     monkeypatch.setattr(httpx.AsyncClient, "request", lose_first_run)
     assert client.run_schedule("daily") == lost[0].json()["data"]
     assert len(client.get_schedule("daily")["runs"]) == 1
+
+
+def test_a_connection_that_a_module_keeps_still_works_in_the_next_test(muster):
+    shared = httpx.AsyncClient(base_url=muster.url, limits=httpx.Limits(keepalive_expiry=None))
+    loops = []
+
+    async def handler(task):
+        loops.append(asyncio.get_running_loop())
+        return (await shared.get("/health")).status_code
+
+    with TestServer() as earlier:
+        serve(earlier, handler)
+        earlier.run("job")
+    serve(muster, handler)
+    assert muster.run("job", tries_max=1).result == 200
+    assert loops[0] is loops[1]

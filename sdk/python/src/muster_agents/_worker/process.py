@@ -8,7 +8,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any
 
 from .._attempt.attempt import current_place
@@ -69,7 +69,16 @@ def run_loop(main: Coroutine[Any, Any, None]) -> None:
         main.close()
         raise RuntimeError("worker.run() cannot be called in an event loop: use `await worker.serve()`")
     adapt_to_gevent()
-    loop = asyncio.new_event_loop()
+    with closing(asyncio.new_event_loop()) as loop:
+        try:
+            run_in_loop(loop, main)
+        finally:
+            generators = loop.create_task(loop.shutdown_asyncgens())
+            _run_until_done(loop, loop.create_task(asyncio.wait([generators], timeout=_CANCEL_SECONDS)))
+
+
+def run_in_loop(loop: asyncio.AbstractEventLoop, main: Coroutine[Any, Any, None]) -> None:
+    """Runs `main`, cancels the tasks that it leaves behind, and keeps the loop open."""
     asyncio.set_event_loop(loop)
     serving = loop.create_task(main)
     try:
@@ -80,7 +89,6 @@ def run_loop(main: Coroutine[Any, Any, None]) -> None:
             _run_until_done(loop, loop.create_task(asyncio.wait([serving])))
         _run_until_done(loop, loop.create_task(_cancel_other_tasks()))
         asyncio.set_event_loop(None)
-        loop.close()
 
 
 def _run_until_done(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) -> None:
@@ -104,5 +112,3 @@ def _is_from_handler(error: SystemExit) -> bool:
 async def _cancel_other_tasks() -> None:
     if others := [task for task in asyncio.all_tasks() - {asyncio.current_task()} if task and task.cancel()]:
         await asyncio.wait(others, timeout=_CANCEL_SECONDS)
-    closing = asyncio.create_task(asyncio.get_running_loop().shutdown_asyncgens())
-    await asyncio.wait([closing], timeout=_CANCEL_SECONDS)

@@ -14,9 +14,9 @@ from .._shared.threads import run_into
 from .._shared.values import now_ms
 from .._worker.consumer import Consumer, WorkerContext
 from .._worker.handler import Handler, Registration
-from .._worker.process import run_loop
 from .._worker.settings import Settings
 from .._worker.worker import Worker
+from ._loops import run_in_reused_loop
 
 StandIns = Mapping[str, Callable[..., Any]]
 
@@ -100,7 +100,7 @@ class TestWorker(Worker):
     def start(self) -> Future[None]:
         """Serves in a thread of its own, so that a test needs no asyncio."""
         serving: Future[None] = Future()
-        Thread(target=run_into, args=(serving, lambda: run_loop(self.serve())), daemon=True).start()
+        Thread(target=run_into, args=(serving, lambda: run_in_reused_loop(self.serve())), daemon=True).start()
         return serving
 
     def _consumer(self, context: WorkerContext, served: Registration, slots: int) -> Consumer:
