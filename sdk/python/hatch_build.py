@@ -9,7 +9,7 @@ from typing import Any
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 
-class ManualHook(BuildHookInterface):
+class ManualHook(BuildHookInterface[Any]):
     """Runs in every build, including an installation from a git URL."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
