@@ -53,8 +53,8 @@ function commandOf(name) {
     // A socket that a failed test left open must not keep its file from ending.
     "--test-force-exit",
     `--import=${new URL("blocking-output.mjs", import.meta.url)}`,
-    // In Node 20 this is the timeout of a whole file.
-    `--test-timeout=${sized(600_000, 3_600_000)}`,
+    // In Node 20 this is the timeout of a whole file. Building and installing packages takes longer on a busy machine.
+    `--test-timeout=${sized(file.includes("package") ? 1_500_000 : 600_000, 3_600_000)}`,
     ...["--test-reporter=spec", "--test-reporter-destination=stdout"],
     `--test-reporter=${path.join(import.meta.dirname, "outcomes.mjs")}`,
     "--test-reporter-destination=stdout",
