@@ -223,8 +223,8 @@ export class TestServer {
   }
 
   /**
-   * Starts a worker's handlers, and resolves when they are online. `run` also waits for the handlers, so awaiting this
-   * call is optional.
+   * Starts a worker's handlers, and resolves when they are online. You do not have to await `serve`, because `run`
+   * also waits until the handlers are online.
    */
   serve(worker: Worker, { agent, children = {}, steps = {} }: ServeOptions = {}): Promise<void> {
     const { MUSTER_KEY: key, MUSTER_SIGNING_KEY: signingKey } = (agent ?? this).env;
