@@ -207,7 +207,7 @@ describe("the relay", () => {
         )}`,
         /reset/,
       ],
-      [`http://127.0.0.1:${await listen(t, cutting)}`, /response was interrupted/],
+      [`http://127.0.0.1:${await listen(t, cutting)}`, /broke off/],
       ["https://muster.test", /through the proxy .*407/],
       ["http://muster.test", /407.*through the proxy/],
     ];

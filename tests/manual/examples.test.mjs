@@ -82,7 +82,7 @@ describe("the manual's examples", { concurrency: 2 }, () => {
     await ready(terminal.node);
   });
 
-  test("docs/node.md: origins are checked, and a renewed certificate is served after a restart", async (t) => {
+  test("docs/node.md: origins are checked, and a renewed certificate is served without a restart", async (t) => {
     const terminal = await openTerminal(t);
     const serve = `${(await terminal.examples("docs/node.md", "TLS and origins"))[0].trim().replace("0.0.0.0", "127.0.0.1")} &`;
     /** Replaces the files, and returns a client that trusts only the new certificate. */
@@ -106,9 +106,7 @@ describe("the manual's examples", { concurrency: 2 }, () => {
       assert.equal((await get("/mcp")).status !== 403, allowed, origin);
     }
     const renewed = await issue();
-    await assert.rejects(renewed.request("GET", "/ready"), /certificate/);
-    await terminal.paste(`kill $!; wait $!\n${serve}`);
-    await ready(renewed);
+    assert.equal((await renewed.request("GET", "/ready")).status, 200);
   });
 
   test("docs/webhooks.md: a delivery looks like the sample, and only its own bytes verify", async (t) => {

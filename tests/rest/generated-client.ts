@@ -43,8 +43,8 @@ const register = (name: string) =>
 
 // @ts-expect-error A chunk's content is text.
 const nothing: Schemas["ChunkRequest"] = { content: 0 };
-// @ts-expect-error A task has a capability.
-const aimless: Schemas["TaskRequest"] = { input: 1 };
+// @ts-expect-error A task's capability is text.
+const aimless: Schemas["TaskRequest"] = { capability: 1 };
 void [nothing, aimless];
 
 const [ada, ben] = [await register("ada"), await register("ben")];
