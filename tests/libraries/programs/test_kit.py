@@ -306,7 +306,7 @@ def test_a_connection_that_a_module_keeps_still_works_in_the_next_test(muster):
 
     async def handler(task):
         loops.append(asyncio.get_running_loop())
-        return (await shared.get("/health")).status_code
+        return (await shared.get("/ready")).status_code
 
     with TestServer() as earlier:
         serve(earlier, handler)
