@@ -159,6 +159,16 @@ pub struct Refusal {
 /// A message that begins with one of these continues the name of its field.
 const VERBS: [&str; 5] = ["must ", "is ", "has ", "cannot ", "needs "];
 
+/// Returns the rest of a message that starts with the field's name, with or without backticks.
+#[must_use]
+pub fn after_field_name<'a>(message: &'a str, name: &str) -> Option<&'a str> {
+    let rest = match message.strip_prefix('`') {
+        Some(quoted) => quoted.strip_prefix(name)?.strip_prefix('`'),
+        None => message.strip_prefix(name),
+    };
+    rest.filter(|rest| rest.starts_with([' ', ':']))
+}
+
 impl Refusal {
     #[must_use]
     pub const fn new(code: ErrorCode) -> Self {
@@ -183,11 +193,12 @@ impl Refusal {
     pub fn named(mut self, field: impl Into<Cow<'static, str>>) -> Self {
         let field = field.into();
         let said = self.sentence();
-        let rest = |name: &str| said.strip_prefix(name).filter(|rest| rest.starts_with([' ', ':']));
+        let rest = |name: &str| after_field_name(said, name);
+        // Without backticks, a name such as `from` or `then` would read as an English word.
         let message = match self.field.as_deref().and_then(rest).or_else(|| rest(&field)) {
-            Some(rest) => format!("{field}{rest}"),
-            None if VERBS.iter().any(|verb| said.starts_with(verb)) => format!("{field} {said}"),
-            None => format!("{field}: {said}"),
+            Some(rest) => format!("`{field}`{rest}"),
+            None if VERBS.iter().any(|verb| said.starts_with(verb)) => format!("`{field}` {said}"),
+            None => format!("`{field}`: {said}"),
         };
         (self.field, self.message) = (Some(field), Some(message));
         self
@@ -289,10 +300,11 @@ mod tests {
     #[test]
     fn a_message_names_its_field_once_and_as_it_was_sent() {
         let refusal = |message| Refusal::field(ErrorCode::InvalidPayload, "url", message);
-        assert_eq!(refusal("must be given").sentence(), "url must be given");
-        assert_eq!(refusal("url: is missing").sentence(), "url: is missing");
-        assert_eq!(refusal("no such host").sentence(), "url: no such host");
-        assert_eq!(refusal("must be given").named("callback_url").sentence(), "callback_url must be given");
+        assert_eq!(refusal("must be given").sentence(), "`url` must be given");
+        assert_eq!(refusal("`url` must be given").sentence(), "`url` must be given");
+        assert_eq!(refusal("url: is missing").sentence(), "`url`: is missing");
+        assert_eq!(refusal("no such host").sentence(), "`url`: no such host");
+        assert_eq!(refusal("must be given").named("callback_url").sentence(), "`callback_url` must be given");
     }
 
     #[test]
