@@ -71,7 +71,7 @@ onNode("requests", [], (world) => {
     assert.equal((await peer.next(({ requestId }) => requestId === "1")).type, "ack");
     assert.match(
       (await fleet.ask(fleet.client, "POST", { capability: "a", delay_ms: 1.5 })).error.message,
-      /^delay_ms: expected a whole number/,
+      /^`delay_ms`: expected a whole number/,
     );
   });
 

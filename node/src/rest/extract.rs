@@ -428,14 +428,14 @@ mod tests {
             let refusal = read_query::<crate::rest::tasks::ListParams>(&uri).err().unwrap();
             (refusal.field.unwrap_or_default().into_owned(), refusal.message.unwrap_or_default())
         };
-        let named = |field: &str, message: &str| (field.to_owned(), format!("{field}: {message}"));
+        let named = |field: &str, message: &str| (field.to_owned(), format!("`{field}`: {message}"));
         assert_eq!(read("/?limit=secret"), named("limit", "expected a non-negative integer"));
         assert_eq!(read("/?role=secret"), named("role", "expected `client` or `provider`"));
         assert_eq!(read("/?role=a:%20b,%20expected%20c").0, "role");
         assert!(!read("/?limit=1&limit=2").1.contains('1'));
         assert_eq!(
             read("/?limit=1&capability=a%00b"),
-            ("capability".into(), "capability must not contain U+0000".into())
+            ("capability".into(), "`capability` must not contain U+0000".into())
         );
     }
 

@@ -3,7 +3,7 @@
 use axum::extract::Query;
 use http::Uri;
 use muster_protocol::base::amount::Amount;
-use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::error_code::{ErrorCode, Refusal, with_field_name};
 use muster_protocol::base::spelling::{Likeness, asks_for_later_page, meant};
 use muster_protocol::base::unknown_fields::{did_you_mean, fields, shortened};
 use muster_protocol::base::whole_numbers;
@@ -68,7 +68,7 @@ fn read_with(uri: &Uri, limits: &Limits, known: &[&str], parse: Parse<'_>) -> Re
     // No stored text contains NUL, and PostgreSQL rejects it.
     if let Some((name, _)) = sent.iter().find(|(name, value)| name.contains('\0') || value.contains('\0')) {
         let name = if name.contains('\0') { "the query string" } else { name };
-        let refusal = Refusal::invalid(format!("{name} must not contain U+0000"));
+        let refusal = Refusal::invalid(format!("`{name}` must not contain U+0000"));
         return Err(Refusal { field: Some(name.to_owned().into()), ..refusal });
     }
     let is_sent = |name: &str| sent.iter().any(|(sent, _)| sent == name);
@@ -142,7 +142,7 @@ fn no_pages(name: &str, known: &[&str]) -> Refusal {
         ("limit", "this list is not paginated. Pass a higher `limit`, or narrow the query")
     };
     let name = shortened(name);
-    let refusal = Refusal::invalid(format!("{name}: {hint}"));
+    let refusal = Refusal::invalid(format!("`{name}`: {hint}"));
     Refusal { field: Some(name.into()), ..refusal }.with("did_you_mean", instead)
 }
 
@@ -170,17 +170,9 @@ fn fit(pairs: &mut Vec<Pair<'_>>, unread: &mut Vec<String>, parse: Parse<'_>) ->
                 unread.push(shortened(pair.sent));
                 pairs.remove(at);
             }
-            _ => return Err(as_sent(refusal, pair)),
+            _ => return Err(refusal.named(shortened(pair.sent))),
         }
     }
-}
-
-/// Rewrites an error to use the parameter name that the client sent.
-fn as_sent(refusal: Refusal, pair: &Pair<'_>) -> Refusal {
-    let sent = shortened(pair.sent);
-    let wanted = refusal.message.as_deref().and_then(|message| message.strip_prefix(pair.name));
-    let message = wanted.map(|wanted| format!("{sent}{wanted}")).or_else(|| refusal.message.clone());
-    Refusal { field: Some(sent.into()), message, ..refusal }
 }
 
 fn other_form(value: &str) -> Option<String> {
@@ -229,9 +221,10 @@ fn misfit(said: &str) -> Refusal {
     let is_name = |text: &&str| text.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
     let in_ticks = || said.split_once("field `").and_then(|(_, rest)| rest.split('`').next());
     match said.split(": ").nth(1).filter(is_name).or_else(in_ticks) {
-        Some(name) => {
-            Refusal { field: Some(name.to_owned().into()), ..Refusal::invalid(format!("{name}: {wanted}")) }
-        }
+        Some(name) => Refusal {
+            field: Some(name.to_owned().into()),
+            ..Refusal::invalid(with_field_name(name, &wanted))
+        },
         None => Refusal::invalid(format!("the query string is invalid: {wanted}")),
     }
 }
@@ -284,20 +277,20 @@ mod tests {
     fn what_is_not_known_is_named() {
         assert_eq!(read("utm_source=x&limit=1&debug").unwrap().1, ["utm_source", "debug"]);
         for (query, field, message) in [
-            ("limt=5", "limt", "limt: unknown name; did you mean `limit`?"),
+            ("limt=5", "limt", "`limt`: unknown name; did you mean `limit`?"),
             (
                 "page=2",
                 "page",
-                "page: page numbers are not supported. To get the next page, pass the `cursor` from meta.pagination",
+                "`page`: page numbers are not supported. To get the next page, pass the `cursor` from meta.pagination",
             ),
-            ("page[number]=2", "page[number]", "page[number]: page numbers are not supported"),
-            ("onlineOnly=secret", "onlineOnly", "onlineOnly: expected true or false"),
-            ("Limit=secret", "Limit", "Limit: expected a non-negative integer"),
-            ("limit=secret", "limit", "limit: expected a non-negative integer"),
-            ("online_only=secret", "online_only", "online_only: expected true or false"),
-            ("limit=1&limit=2", "limit", "limit: is specified more than once"),
-            ("status=", "status", "status: expected"),
-            ("status=x&status[]=y", "status", "status: expected"),
+            ("page[number]=2", "page[number]", "`page[number]`: page numbers are not supported"),
+            ("onlineOnly=secret", "onlineOnly", "`onlineOnly`: expected true or false"),
+            ("Limit=secret", "Limit", "`Limit`: expected a non-negative integer"),
+            ("limit=secret", "limit", "`limit`: expected a non-negative integer"),
+            ("online_only=secret", "online_only", "`online_only`: expected true or false"),
+            ("limit=1&limit=2", "limit", "`limit` is specified more than once"),
+            ("status=", "status", "`status`: expected"),
+            ("status=x&status[]=y", "status", "`status`: expected"),
         ] {
             let refused = read(query).unwrap_err();
             assert_eq!(refused.0, field, "{query}: {refused:?}");

@@ -159,7 +159,7 @@ mod tests {
             let refused = read(&[(NAMES[1], sent)]).unwrap_err();
             assert_eq!(
                 refused,
-                (NAMES[1].into(), format!("{} must have 1 to 8 bytes of printable ASCII", NAMES[1])),
+                (NAMES[1].into(), format!("`{}` must have 1 to 8 bytes of printable ASCII", NAMES[1])),
                 "{sent}"
             );
         }

@@ -159,9 +159,15 @@ pub struct Refusal {
 /// A message that begins with one of these continues the name of its field.
 const VERBS: [&str; 5] = ["must ", "is ", "has ", "cannot ", "needs "];
 
-/// Returns the rest of a message that starts with the field's name, with or without backticks.
+/// Puts a field's name before a message. Without backticks, a name such as `from` would read as an English word.
 #[must_use]
-pub fn after_field_name<'a>(message: &'a str, name: &str) -> Option<&'a str> {
+pub fn with_field_name(field: &str, message: &str) -> String {
+    let separator = if VERBS.iter().any(|verb| message.starts_with(verb)) { "" } else { ":" };
+    format!("`{field}`{separator} {message}")
+}
+
+/// Returns the rest of a message that starts with the field's name, with or without backticks.
+fn after_field_name<'a>(message: &'a str, name: &str) -> Option<&'a str> {
     let rest = match message.strip_prefix('`') {
         Some(quoted) => quoted.strip_prefix(name)?.strip_prefix('`'),
         None => message.strip_prefix(name),
@@ -194,11 +200,9 @@ impl Refusal {
         let field = field.into();
         let said = self.sentence();
         let rest = |name: &str| after_field_name(said, name);
-        // Without backticks, a name such as `from` or `then` would read as an English word.
         let message = match self.field.as_deref().and_then(rest).or_else(|| rest(&field)) {
             Some(rest) => format!("`{field}`{rest}"),
-            None if VERBS.iter().any(|verb| said.starts_with(verb)) => format!("`{field}` {said}"),
-            None => format!("`{field}`: {said}"),
+            None => with_field_name(&field, said),
         };
         (self.field, self.message) = (Some(field), Some(message));
         self

@@ -13,7 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 
 use super::amount::InvalidAmount;
-use super::error_code::{ErrorCode, Refusal};
+use super::error_code::{ErrorCode, Refusal, with_field_name};
 use super::whole_numbers::respelt;
 
 /// One valid JSON value as UTF-8 text. Cheap to clone; written into frames as it stands.
@@ -383,7 +383,7 @@ fn misfit(error: &serde_path_to_error::Error<serde_json::Error>) -> Refusal {
         return Refusal { message: Some(message), ..Refusal::new(code) };
     }
     let path = path.join(".").replace(".[", "[");
-    let message = format!("{path}: {message}");
+    let message = with_field_name(&path, &message);
     Refusal { field: Some(path.into()), message: Some(message), ..Refusal::new(code) }
 }
 
@@ -515,18 +515,18 @@ mod tests {
             inner: Inner,
         }
         for (json, field, message) in [
-            (r#"{"inner":{"name":7,"list":[]}}"#, "inner.name", "inner.name: expected a string"),
+            (r#"{"inner":{"name":7,"list":[]}}"#, "inner.name", "`inner.name`: expected a string"),
             (
                 r#"{"inner":{"name":"a","list":[1,"secret"]}}"#,
                 "inner.list[1]",
-                "inner.list[1]: expected a non-negative integer",
+                "`inner.list[1]`: expected a non-negative integer",
             ),
-            (r#"{"inner":{"list":[]}}"#, "inner.name", "inner.name: is missing"),
-            (r#"{"inner":"secret"}"#, "inner", "inner: expected an object"),
+            (r#"{"inner":{"list":[]}}"#, "inner.name", "`inner.name` is missing"),
+            (r#"{"inner":"secret"}"#, "inner", "`inner`: expected an object"),
             (
                 r#"{"inner":{"name":"a","list":[],"price":"secret"}}"#,
                 "inner.price",
-                "inner.price: an amount must be a non-negative decimal number such as 1020.50, with at most six decimal places and no comma or currency symbol",
+                "`inner.price`: an amount must be a non-negative decimal number such as 1020.50, with at most six decimal places and no comma or currency symbol",
             ),
         ] {
             let refusal = read_object::<Outer>(json).unwrap_err();

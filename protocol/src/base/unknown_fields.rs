@@ -269,7 +269,7 @@ pub fn sent_instead(refusal: Refusal, unread: &[String]) -> Refusal {
 /// The refusal for a misnamed field.
 #[must_use]
 pub fn did_you_mean(sent: &str, meant: &str) -> Refusal {
-    let message = format!("{sent}: unknown name; did you mean `{meant}`?");
+    let message = format!("`{sent}`: unknown name; did you mean `{meant}`?");
     let refusal = Refusal { field: Some(sent.to_owned().into()), ..Refusal::new(ErrorCode::InvalidPayload) };
     Refusal { message: Some(message), ..refusal }.with("did_you_mean", meant)
 }

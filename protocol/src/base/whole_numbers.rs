@@ -55,6 +55,6 @@ mod tests {
             read_object("{\"input\":[\"é\",1.0],\n\"delay_ms\": 1.5e3,\"seqs\":[1.0,2]}").unwrap();
         assert_eq!((read.input.as_str(), read.delay_ms, read.seqs), ("[\"é\",1.0]", Some(1500), vec![1, 2]));
         let refusal = read_object::<Request>(r#"{"input":1,"delay_ms":1.5,"seqs":[]}"#).unwrap_err();
-        assert_eq!(refusal.sentence(), "delay_ms: expected a whole number");
+        assert_eq!(refusal.sentence(), "`delay_ms`: expected a whole number");
     }
 }

@@ -77,7 +77,7 @@ fn refuse(place: &str, what: &str) -> Refusal {
     if told.len() < place.len() {
         told.push('…');
     }
-    let message = format!("{told}: {message}");
+    let message = format!("`{told}`: {message}");
     Refusal { field: Some(told.into()), message: Some(message), ..ErrorCode::InvalidPayload.into() }
 }
 
@@ -191,7 +191,7 @@ mod tests {
         ] {
             let refusal = of(document).unwrap_err();
             assert_eq!(refusal.field.as_deref(), Some(place), "{document}");
-            assert!(refusal.message.unwrap().starts_with(&format!("{place}: ")));
+            assert!(refusal.message.unwrap().starts_with(&format!("`{place}`: ")));
         }
         let long = format!(r#"{{"{}":1e400}}"#, "ü".repeat(1_000));
         assert!(of(&long).unwrap_err().message.unwrap().len() < 400);

@@ -31,7 +31,7 @@ fn a_body_that_is_no_json_or_too_deep_is_malformed_and_other_json_is_invalid() {
 fn null_counts_as_absent_and_is_written_only_on_request() {
     let object: Object = parsed(json!({ "a": null }));
     assert_eq!(object.optional::<String>("a"), Ok(None));
-    assert_eq!(object.required::<String>("a").unwrap_err().sentence(), "a is missing: expected a string");
+    assert_eq!(object.required::<String>("a").unwrap_err().sentence(), "`a` is missing: expected a string");
     let written = object! { "a": None::<u8>, "b": 1 }.with_nullable("c", None);
     assert_eq!(value(written), json!({ "b": 1, "c": null }));
 }
@@ -39,7 +39,7 @@ fn null_counts_as_absent_and_is_written_only_on_request() {
 #[test]
 fn a_field_of_another_type_is_refused_by_its_name() {
     let object: Object = parsed(json!({ "n": -1, "list": [7] }));
-    assert_eq!(object.optional::<usize>("n").unwrap_err().sentence(), "n must be a non-negative integer");
+    assert_eq!(object.optional::<usize>("n").unwrap_err().sentence(), "`n` must be a non-negative integer");
     assert_eq!(invalid_field(object.list("list")), "list");
 }
 

@@ -125,7 +125,7 @@ fn check_fields(value: &Value, fields: &[(&'static str, Form)]) -> Result<(), Re
 
 fn refuse(field: &str, wanted: &str) -> Refusal {
     let name = if field == "payload" { field.to_owned() } else { format!("payload.{field}") };
-    let message = format!("{name}: expected {wanted}");
+    let message = format!("`{name}`: expected {wanted}");
     Refusal { field: Some(name.into()), message: Some(message), ..ErrorCode::InvalidPayload.into() }
 }
 

@@ -199,7 +199,7 @@ fn a_refusal_has_the_status_and_the_type_that_openais_clients_expect() {
         assert_eq!(value(body)["error"]["type"], kind);
     }
     let (status, body) = refused(&invalid("n", "must be 1"));
-    let error = json!({ "message": "n must be 1", "type": "invalid_request_error", "code": "invalid_payload", "param": "n" });
+    let error = json!({ "message": "`n` must be 1", "type": "invalid_request_error", "code": "invalid_payload", "param": "n" });
     assert_eq!(status, 400);
     assert_eq!(value(body), json!({ "error": error }));
 }
