@@ -116,6 +116,6 @@ test("a handler's uncaught errors and exits fail only its task, while others sti
     ["timer", "rejection", "subprocess", ...exits, "first"].map((message) => `tool true ${message}`),
     stderr,
   );
-  assert.match(stderr, /did not await threw Error: listener.*Error: outside/s);
+  assert.match(stderr, /without awaiting it, and that work threw Error: listener.*Error: outside/s);
   assert.equal(status, 1);
 });

@@ -48,7 +48,7 @@ test("the JSON Schema is the library's or the one that is given", () => {
   assert.deepEqual(of({ input: toStandardJsonSchema(input) }).required, ["number"]);
   assert.equal(of({ input }), undefined);
   assert.deepEqual(of({ input, inputSchema: { type: "object" } }), { type: "object" });
-  assert.throws(() => of({ input: toStandardJsonSchema(v.date()) }), /must set inputSchema/);
+  assert.throws(() => of({ input: toStandardJsonSchema(v.date()) }), /must set `inputSchema`/);
   assert.throws(() => of({ output: { type: "object" } }), /the output of "t" cannot be validated/);
 });
 

@@ -79,13 +79,13 @@ async function startProject(options: Options, loneFile?: string): Promise<Starte
   const file = options.config ?? findConfig();
   if (file && loneFile)
     throw new Error(
-      `${loneFile} needs Cloudflare's own classes. Run muster-agents without a file argument to load the project ` +
-        `from ${file}`,
+      `${loneFile} needs Cloudflare's own classes, so it must run as part of its Cloudflare project. Run ` +
+        `muster-agents without a file argument to load the project from ${file}`,
     );
   if (options.as)
     throw new Error(
-      "--as applies only to classes that extend the Agent of muster-agents. In a project, set class names in the " +
-        "bindings",
+      "--as applies only to classes that extend the `Agent` class of muster-agents. In a Cloudflare " +
+        "project, remove --as and set the class names in the bindings of your Wrangler configuration",
     );
   const { bindings, prefix } = options;
   const environment = (options.env ?? process.env.CLOUDFLARE_ENV) || undefined;

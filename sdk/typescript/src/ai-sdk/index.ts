@@ -118,8 +118,8 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
     // These hooks may choose a tenant's model, key or region, and the summary's request does not pass through them.
     if (!shortening.model && (ofAgent.prepareCall || ofAgent.prepareStep))
       throw new Fatal(
-        "an agent that has prepareCall or prepareStep needs an explicit model for summaries: pass summary: { " +
-          "model }",
+        "this agent has a `prepareCall` or `prepareStep` hook, which may change the model. Summaries do not " +
+          "run those hooks, so the agent needs an explicit model for summaries: pass summary: { model }",
       );
     await summarise(said, shortening, (older) => writeSummary(own, identity, shortening, ofAgent, older));
   }
@@ -165,7 +165,10 @@ async function writeSummary(
   const result = await currentRun.run(own, async () => finish(own, await start({ messages })));
   const [text, reason] = [(await result.text).trim(), await result.finishReason];
   if (text && reason !== "length" && reason !== "content-filter") return text;
-  warn(`the summary is empty or truncated (finish reason: ${reason}), so this turn uses the full conversation`);
+  warn(
+    `the conversation's summary is empty or truncated (finish reason: ${reason}), so this turn uses the ` +
+      "full conversation",
+  );
   return undefined;
 }
 

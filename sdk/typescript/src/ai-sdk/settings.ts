@@ -21,13 +21,18 @@ export type Result = ReturnType<typeof ai.streamText<ai.ToolSet>>;
 /** With the reason. A step shows a response while it comes, and the SDK gets it once it is recorded. */
 const REFUSED = {
   experimental_transform:
-    "clients would receive the untransformed text. Transform the text in a model middleware instead",
+    "Muster streams the model's text before this transform runs, so clients would receive the " +
+    "untransformed text. Transform the text in a model middleware instead",
   experimental_steering:
     "the messages that this option adds would be missing from a replay. Use the `steering` option instead",
   experimental_toolCallers: "the tools would run outside steps, so a replay would repeat them",
-  streamRetries: "use maxRetries instead, which also retries errors within a stream",
-  "timeout.chunkMs": "the AI SDK receives each response only after it is complete. Use stepMs instead",
-  "timeout.firstChunkMs": "the AI SDK receives each response only after it is complete. Use stepMs instead",
+  streamRetries: "use `maxRetries` instead, which also retries errors within a stream",
+  "timeout.chunkMs":
+    "Muster passes each model response to the AI SDK only after the response is complete, so a timeout " +
+    "for single chunks cannot work. Use `timeout.stepMs` instead",
+  "timeout.firstChunkMs":
+    "Muster passes each model response to the AI SDK only after the response is complete, so a timeout " +
+    "for single chunks cannot work. Use `timeout.stepMs` instead",
   "include.requestBody": "Muster does not record request bodies",
 };
 

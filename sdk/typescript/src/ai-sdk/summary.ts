@@ -35,15 +35,17 @@ export function checkedSummary(given: SummaryOptions | true, hasMemory: boolean)
   // Without a memory, each turn would pay for a summary of the whole conversation.
   if (!hasMemory)
     throw new Fatal(
-      "`summary` requires a memory (the messages that run() stores between turns), but this run has no memory. " +
-        "Call run() outside a step, and do not set `memory: null`. If you pass `prompt` or `messages`, also set " +
-        "`memory` to a name",
+      "`summary` requires a memory (the messages that run() stores between turns), but this run has no " +
+        "memory. To enable the memory, call run() outside a step and remove any `memory: null` option. If you " +
+        'pass `prompt` or `messages`, you must also name the memory, as in `memory: "chat"`',
     );
   const options = given === true ? {} : given;
   warnOfUnknown("a summary", options, ["afterTurns", "keepTurns", "model", "prompt"]);
   const { afterTurns = AFTER_TURNS, keepTurns = Math.min(KEEP_TURNS, afterTurns), model, prompt = PROMPT } = options;
   if (![afterTurns, keepTurns].every(Number.isInteger) || keepTurns < 1 || keepTurns > afterTurns)
-    throw new Fatal("a summary's keepTurns and afterTurns must be whole numbers, with 1 <= keepTurns <= afterTurns");
+    throw new Fatal(
+      "`summary.keepTurns` and `summary.afterTurns` must be whole numbers, with 1 <= keepTurns <= afterTurns",
+    );
   return { afterTurns, keepTurns, model, prompt };
 }
 

@@ -39,7 +39,9 @@ export async function reportUsage(run: Run, model: string, stated: StatedUsage):
 function checked(amount: Amount | null | undefined): Amount | undefined {
   if (amount === undefined || amount === null) return undefined;
   if (!(Number.isFinite(Number(amount)) && Number(amount) >= 0))
-    throw new RangeError(`${amount} is not a valid amount: return a finite number that is 0 or more`);
+    throw new RangeError(
+      `${amount} is not a valid amount: the \`cost\` function must return a finite number that is 0 or more`,
+    );
   return amount;
 }
 

@@ -137,7 +137,11 @@ export async function check(args: string[]): Promise<void> {
   let exitCode: number | undefined;
   // The worker's code may end the process too, which must not pass for a verdict.
   process.on("exit", () => {
-    if (exitCode === undefined) console.error("muster-agents: the program ended before its worker was checked");
+    if (exitCode === undefined)
+      console.error(
+        "muster-agents: the program ended before its worker was checked. Make sure that the file does not " +
+          "call process.exit() while it loads",
+      );
     process.exitCode = exitCode ?? MISUSE;
   });
   try {

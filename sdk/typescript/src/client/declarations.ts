@@ -43,8 +43,9 @@ export async function declare<View>(
     if (!stored || lost.some((names) => (valueAt(stored, names) ?? null) !== null))
       throw new InvalidRequest(problem, "invalid_payload");
     warnings.push(
-      `${problem}. The invalid value was ignored, because this rule or schedule already exists and does not have ` +
-        "that field. Correct the value: creating a new rule or schedule with it would fail.",
+      `${problem}. This call ignored the invalid field, because the stored rule or schedule does not have ` +
+        "that field either. Correct or remove the field, because the same call would fail if the rule or " +
+        "schedule did not exist yet.",
     );
   }
   const declared = await api.request<View & { name: string; warnings?: string[] }>("PUT", path, request);

@@ -374,8 +374,8 @@ export class Client {
   async userToken(user: string, { targets, claims, tags, expiresInMs = 3_600_000 }: TokenOptions): Promise<string> {
     if (!Array.isArray(targets))
       throw new TypeError(
-        '`targets` must list what the end user may call: name the targets, as in userToken("u42", { targets: ' +
-          '["support"] })',
+        "`targets` must list the capabilities or agents that the end user may call: name the targets, as in " +
+          'userToken("u42", { targets: ["support"] })',
       );
     const expiresInSec = Math.ceil(expiresInMs / 1_000);
     const body = explicitOptions({ peerId: user, targets, metadata: claims, tags, expiresInSec });
@@ -384,8 +384,9 @@ export class Client {
     } catch (error) {
       if (!(error instanceof Unauthorized) || error.code === "unauthenticated") throw error;
       throw new Unauthorized(
-        "This key is not allowed to create end-user tokens. Use the key that `muster init` creates, or the key of " +
-          `the agent that your app has authorised to act for its end users. The server responded: ${error.message}`,
+        "This key is not allowed to create end-user tokens. Use the key that `muster init` creates, or the " +
+          "key of the agent that your app uses to submit tasks for end users. The server responded: " +
+          `${error.message}`,
         error.code,
       );
     }

@@ -47,8 +47,9 @@ export function asScheduledInput(input: unknown, isTyped: boolean, hasOptions: b
   if (isTyped && isDocument && (hasOptions || isMessage(sent) || isText(sent))) return JSON.stringify(input);
   if (hasOptions && typeof input !== "string" && !isText(sent)) {
     const message =
-      "this schedule sends its input to a conversation, where `options` can only accompany text. Pass a string as " +
-      "the input, use a TaskType as the target, or set conversation: null";
+      "this schedule posts to a conversation, so it accepts `options` only if its input is text. Pass a " +
+      "string as the input, or use a `TaskType` as the target. To run the schedule without a conversation, " +
+      "set `conversation: null`";
     throw new InvalidRequest(message, "invalid_payload");
   }
   return input;

@@ -39,7 +39,7 @@ function classesOf(exported: Exports, aliases: string[]): Record<string, AgentCl
     const [name, className = ""] = alias.split("=");
     const Class = classes[className];
     if (!name || !Class)
-      throw new Error(`--as ${alias}: expected NAME=CLASS with one of ${Object.keys(classes).join(", ")}`);
+      throw new Error(`--as ${alias}: expected NAME=CLASS, where CLASS is one of ${Object.keys(classes).join(", ")}`);
     classes[name] = Class;
   }
   return classes;
@@ -48,8 +48,9 @@ function classesOf(exported: Exports, aliases: string[]): Record<string, AgentCl
 export function hostFile(exported: Exports, aliases: string[], slots: number | undefined): Host {
   if (exported.default?.fetch) {
     const advice =
-      'If your fetch() checks who may connect, move the check to the export "hostOptions", or run the project ' +
-      "without a file argument.";
+      "If your fetch() checks who may connect, move that check into an exported `hostOptions` object. " +
+      "Alternatively, run muster-agents without a file argument, which loads the whole Cloudflare project " +
+      "and does call your fetch().";
     console.error(`muster-agents: the default export's fetch() is not run for requests to agents. ${advice}`);
   }
   const running = host(classesOf(exported, aliases), {

@@ -81,7 +81,8 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   constructor(ctx: AgentContext, env: Env) {
     if (!(ctx instanceof AgentContext))
       throw new TypeError(
-        "Only a host can create an agent. If your class has a constructor, it must call super(ctx, env)",
+        "Only a host can create an agent, so do not call `new` on an agent class. If your class has a " +
+          "constructor, it must call super(ctx, env)",
       );
     if (
       this.onStateChanged !== Agent.prototype.onStateChanged &&

@@ -41,7 +41,10 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
   const hosted = new Map<string, HostedClass>();
   let provider: HostedClass | undefined;
   for (const [className, Class] of Object.entries(classes)) {
-    if (!isAgentClass(Class)) throw new TypeError(`${className} does not extend Agent of muster-agents`);
+    if (!isAgentClass(Class))
+      throw new TypeError(
+        `${className} does not extend Agent. Import \`Agent\` from muster-agents, and use it as the base class`,
+      );
     const name = kebab(className);
     const namesake = hosted.get(name);
     if (namesake?.Class === Class) continue;
@@ -64,7 +67,7 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
       if (provider)
         throw new TypeError(
           `${provider.className} and ${className} both handle tasks, but a host allows only one such class: set ` +
-            "static options = { marketplace: false } on one of them",
+            "`static options = { marketplace: false }` on the class that should not receive tasks",
         );
       provider = entry;
     }

@@ -15,8 +15,9 @@ export function hasFetchHook(agent: object): boolean {
   const Class = agent.constructor;
   if (!reported.has(Class))
     console.error(
-      `muster-agents: ${Class.name}.fetch() is not run for requests. To handle requests with this method, name its ` +
-        'parameter "request" and do not mark it as callable.',
+      `muster-agents: ${Class.name}.fetch() is not run for requests, because it does not look like an HTTP ` +
+        'handler. If the method should handle HTTP requests, name its first parameter "request" and do not ' +
+        "decorate the method with @callable().",
     );
   reported.add(Class);
   return false;

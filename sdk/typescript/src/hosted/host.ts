@@ -89,7 +89,7 @@ export class Host<C extends Classes = Classes> {
     if (!url?.trim()) throw new TypeError("Set MUSTER_URL to Muster's address");
     if (!key) throw new TypeError("Set MUSTER_KEY to the key of an agent");
     if (slots !== undefined && !(Number.isInteger(slots) && slots > 0))
-      throw new RangeError("slots must be a positive integer");
+      throw new RangeError("`slots` must be a positive integer");
     this.#classes = new Map(objects);
     for (const [name, hosted] of hostedClasses(classes)) {
       this.#classes.set(name, {

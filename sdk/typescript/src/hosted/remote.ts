@@ -118,8 +118,8 @@ async function call(method: string, args: unknown[], ask: (question: Question) =
 async function forward(request: Request, ask: (question: Question) => Promise<unknown>): Promise<Response> {
   if (request.headers.has("upgrade"))
     throw new TypeError(
-      "A stub cannot forward a WebSocket to the agent that the stub represents: connect the client directly to " +
-        "Muster instead",
+      "fetch() on a remote agent cannot forward a WebSocket upgrade request. Connect the WebSocket client " +
+        "directly to Muster instead",
     );
   const b64 = Buffer.from(await request.arrayBuffer()).toString("base64");
   const question = { what: "request", method: request.method, url: request.url, headers: [...request.headers], b64 };

@@ -22,9 +22,10 @@ export function withDefaults({
   baseDelayMs = 100,
   maxDelayMs = 3_000,
 }: RetryOptions): Required<RetryOptions> {
-  if (!Number.isInteger(maxAttempts) || maxAttempts < 1) throw new RangeError("maxAttempts must be a positive integer");
+  if (!Number.isInteger(maxAttempts) || maxAttempts < 1)
+    throw new RangeError("`maxAttempts` must be a positive integer");
   if (![baseDelayMs, maxDelayMs].every((ms) => Number.isFinite(ms) && ms >= 0))
-    throw new RangeError("A delay must be a number of milliseconds");
+    throw new RangeError("`baseDelayMs` and `maxDelayMs` must each be a number of milliseconds that is 0 or more");
   return { maxAttempts, baseDelayMs: Math.round(baseDelayMs), maxDelayMs: Math.round(maxDelayMs) };
 }
 

@@ -163,8 +163,8 @@ export abstract class Run {
     this.#hasLoggedLoss = true;
     this.log(
       new Error(
-        "A message or state was dropped, because the agent had already stopped. Pass background promises to " +
-          "this.ctx.waitUntil() to keep the agent running.",
+        "An outgoing message or a state update was dropped, because the agent had already stopped. Pass " +
+          "background promises to this.ctx.waitUntil() to keep the agent running.",
       ),
     );
   }
@@ -278,7 +278,10 @@ export abstract class Run {
   /** Output may depend on them, so if there is any, the run fails. The database must be closed. */
   protected discardUnsentChanges(): void {
     if (this.#database?.file.discardChanges() && this.#held.length > 0)
-      this.fail("The instance was reset before a write was committed.");
+      this.fail(
+        "The instance was reset before a write was committed. The write was discarded, together with the " +
+          "outgoing messages that were waiting for it.",
+      );
   }
 
   /** Stops at once, without the changes and the output that have not been sent. */

@@ -33,7 +33,8 @@ export function addressOf(client: UserClient, chatId: string): ChatAddress & { d
   const [number, target, id] = chatId.split("/");
   if (number !== String(client.number) || !target || !id) {
     throw new InvalidRequest(
-      "The chat has an unexpected `id`. Pass useChat the `id` that chatOptions() returns for this client.",
+      "The chat has an unexpected `id`. Call chatOptions() with the same client, and pass the returned `id` " +
+        "to useChat() unchanged.",
       "invalid_payload",
     );
   }

@@ -286,7 +286,8 @@ export class TestServer {
       else if (firstWakeMs < Infinity) await this.#advanceTo(firstWakeMs);
       else
         throw new Error(
-          `the task waits for ${own.waiting_for.join(" and ")}, but nothing in this test can end that wait`,
+          `the task waits for ${own.waiting_for.join(" and ")}, but nothing in this test can end that wait. If ` +
+            "the task waits for an event, supply the event in the `events` option",
         );
     }
   }
@@ -313,7 +314,10 @@ export class TestServer {
     const expected = await this.run(target as TaskType, input, options);
     const expectedChanges = await this.#ledger.changesSince(initial);
     if ([...expectedChanges.values()].some(({ held }) => held > 0n))
-      throw new Error(`the run without a crash left money in escrow: ${describeChanges(expectedChanges)}`);
+      throw new Error(
+        "the baseline run, in which no crash was simulated, left money in escrow: " +
+          `${describeChanges(expectedChanges)}`,
+      );
     for (let number = 1; ; number += 1) {
       await this.#ledger.undo(expectedChanges);
       const before = await this.#ledger.read();

@@ -432,8 +432,8 @@ export class Attempt {
     // An exception in such a listener would end the process.
     this.failWith(
       new Fatal(
-        "a callback wrote to the task, but Muster cannot determine which step the output belongs to. Wrap the " +
-          "callback with AsyncResource.bind() inside its step",
+        "a callback wrote output to the task's stream, but Muster cannot determine which step the output " +
+          "belongs to. In the step that registers the callback, wrap the callback with AsyncResource.bind()",
       ),
     );
     throw new Interrupted();

@@ -62,7 +62,7 @@ const timedOut = (name: string): TimedOut => new TimedOut(`the event '${name}' h
 
 export async function receive(attempt: Attempt, name: string, options: ReceiveOptions): Promise<unknown> {
   checkedString("an event's name", name);
-  if (!Number.isFinite(options.timeoutMs ?? 0)) throw new Fatal("timeoutMs must be a number of milliseconds");
+  if (!Number.isFinite(options.timeoutMs ?? 0)) throw new Fatal("`timeoutMs` must be a number of milliseconds");
   const { inboxes, replay } = attempt;
   let own: Scope | undefined;
   async function work(scope: Scope, record: StepRecord | undefined): Promise<StoredEvent | undefined> {

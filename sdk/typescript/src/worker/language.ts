@@ -9,8 +9,8 @@ export function languageError(records: StepRecord[]): ReplayDiverged | undefined
   const language = records.map(({ state }) => state?.language).find((name) => name && name !== LANGUAGE);
   if (!language) return undefined;
   return new ReplayDiverged(
-    `this task's steps were recorded in another language (${language}), so the ${LANGUAGE} library cannot replay ` +
-      `them. Retry the task with a ${language} worker, and give the handler that you rewrote in this ` +
-      `language a new version, so that it does not claim old tasks`,
+    `this task's steps were recorded in another language (${language}), so the ${LANGUAGE} library cannot ` +
+      `replay them. Retry the task with a ${language} worker. To stop the ${LANGUAGE} worker from claiming ` +
+      "other old tasks, give its handler a new version",
   );
 }

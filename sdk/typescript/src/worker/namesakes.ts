@@ -194,8 +194,9 @@ function diverged(name: string, what: string): ReplayDiverged {
 
 function repeated(name: string, what: string): ReplayDiverged {
   return new ReplayDiverged(
-    `'${name}' ${what} an operation of an earlier attempt, because the arguments or the order of operations ` +
-      "changed. To keep the arguments the same, compute them in a step. To keep the order the same, wrap each " +
-      "parallel branch in a step that has an id",
+    `'${name}' ${what} an operation that an earlier attempt already ran. The replay could not match the ` +
+      "operation to its record, because the arguments or the order of operations changed. If the arguments " +
+      "can change (a timestamp, for example), compute them in a step. If branches run in parallel, wrap " +
+      "each parallel branch in a step that has an id",
   );
 }

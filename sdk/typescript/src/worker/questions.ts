@@ -27,12 +27,13 @@ export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields, se
     async (scope, record) => {
       if (record && record.digest !== asked)
         throw new ReplayDiverged(
-          `the question '${name}' differs from the question that an earlier attempt asked with the same id: ` +
-            "compute its content in a step, so that it stays the same in a replay",
+          `the question '${name}' differs from the question that an earlier attempt asked with the same id. A ` +
+            "replay must ask the same question. If the question contains a changing value, such as a model's " +
+            "response, compute that value in a step",
         );
       if (!record) checkedDepth("a question", checkedJson("a question", { ...question, timeoutMs }));
       if (!record && Number.isNaN(Number(timeoutMs ?? 0)))
-        throw new Fatal("timeoutMs must be a number of milliseconds");
+        throw new Fatal("`timeoutMs` must be a number of milliseconds");
       if (isFinished(record)) await attempt.replayOutput(scope, record);
       else await run(attempt, scope, record, name, question, send ?? sendAlone);
       const answer = decodeResult(attempt.replay.records.get(scope.key) ?? {}) as Part;

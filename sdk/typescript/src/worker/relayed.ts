@@ -121,9 +121,10 @@ export class ChildStream {
 
   #incomplete(why: string): Fatal {
     return new Fatal(
-      `the output of the child task ${this.#child} cannot be relayed, because its stream ${why}. To reuse the ` +
-        "child's result, remove `stream` from the call and retry this task. To run and pay for a new child task " +
-        "instead, set the retry's `from` option to the step number of the call",
+      `the output of the child task ${this.#child} cannot be relayed, because its stream ${why}. To reuse ` +
+        "the child's result, remove `stream` from the call and retry this task. Alternatively, retry this " +
+        "task with the `from` option set to the step number of the call. That retry runs the child again, so " +
+        "you pay for the child again",
     );
   }
 }

@@ -221,8 +221,9 @@ export class Replay {
       if (scope.parent) append(scope.final, output);
     } else if (scope.open.size > 0) {
       throw new Fatal(
-        "the handler wrote output outside a step while parallel branches were running, so a replay could not " +
-          "reproduce the order: move the write into a step",
+        "the handler wrote output outside a step while parallel branches were running (for example, in " +
+          "Promise.all()). A replay might produce that output in a different order, so move the write into a " +
+          "step",
       );
     } else if (this.maySend(scope)) {
       this.#writer = scope;
@@ -418,8 +419,9 @@ export class Replay {
     if (!isReplaying) return;
     const mark = this.records.marks.get(key);
     throw new ReplayDiverged(
-      `the replay did not reach ${mark}, which an earlier attempt reached: move code whose result can change ` +
-        "between runs into a step",
+      `the replay did not reach ${mark}, which an earlier attempt reached. The handler took a different ` +
+        "path this time. If the path depends on a changing value, such as the time or a model's response, " +
+        "move the code that computes the value into a step",
     );
   }
 

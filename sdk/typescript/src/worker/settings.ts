@@ -55,7 +55,7 @@ export function nameOf(options: WorkerOptions): string {
 function drainMsOf({ drainTimeoutMs }: WorkerOptions): number {
   const seconds = setting(["MUSTER_DRAIN_SECONDS"]);
   if (seconds && !(Number(seconds) >= 0)) throw invalid("MUSTER_DRAIN_SECONDS must be a number that is 0 or more.");
-  if (Number.isNaN(Number(drainTimeoutMs ?? 0))) throw invalid("drainTimeoutMs must be a number of milliseconds.");
+  if (Number.isNaN(Number(drainTimeoutMs ?? 0))) throw invalid("`drainTimeoutMs` must be a number of milliseconds.");
   return Math.min(seconds ? Number(seconds) * 1_000 : (drainTimeoutMs ?? DRAIN_MS), TIMER_MS_MAX);
 }
 
@@ -64,7 +64,7 @@ function probeOf({ probePort }: WorkerOptions): ProbeAddress | undefined {
   if (given === undefined) return undefined;
   const port = Number(given);
   if (Number.isInteger(port) && port >= 1 && port <= 65_535) return { port, host: setting(["MUSTER_PROBE_HOST"]) };
-  throw invalid("The probe's port (MUSTER_PROBE_PORT) must be an integer from 1 to 65535.");
+  throw invalid("The health probe's port (MUSTER_PROBE_PORT) must be an integer from 1 to 65535.");
 }
 
 export function settingsOf(options: WorkerOptions): Settings {

@@ -499,7 +499,8 @@ function checkedPart(given: unknown): Part {
   const part = checkedJson("a part", given);
   if (!isFields(part) || typeof part.type !== "string" || part.type === "step") {
     throw new Fatal(
-      "a part must be an object with a `type` field whose value is not 'step', which is reserved for task.step()",
+      "a part must be an object with a `type` field. The type must not be 'step', because that type is " +
+        "reserved for task.step()",
     );
   }
   if (part.type === "text" || part.type === "reasoning") part.text = checkedString("a text", part.text ?? "");

@@ -20,7 +20,10 @@ function contain(error: unknown): boolean {
   if (isInterruption(error)) return true;
   const { attempt, scope, generation } = place;
   if (attempt.hasEnded || scope.isAborted || scope.generation !== generation)
-    warn(`task ${attempt.task.id}: background work that the handler did not await threw ${inspect(error)}`);
+    warn(
+      `task ${attempt.task.id}: the handler started background work without awaiting it, and that work ` +
+        `threw ${inspect(error)}`,
+    );
   else abortWith(attempt, error instanceof Error ? error : new Error(inspect(error)), "lost");
   return true;
 }

@@ -64,12 +64,12 @@ function registrationOf(
   const { slots = 10, version = 0, continues = [], timeoutMs = 1, sticky = false } = options;
   if (typeof handler !== "function")
     throw new TypeError('pass a capability and its handler, as in worker.task("support", handler)');
-  if (!Number.isInteger(slots) || slots < 1) throw new RangeError("slots must be a positive integer");
+  if (!Number.isInteger(slots) || slots < 1) throw new RangeError("`slots` must be a positive integer");
   if (![version, ...continues].every((number) => Number.isInteger(number) && number >= 0))
     throw new RangeError("`version` and the items of `continues` must be non-negative integers");
-  if (!(timeoutMs > 0)) throw new RangeError("timeoutMs must be positive");
+  if (!(timeoutMs > 0)) throw new RangeError("`timeoutMs` must be positive");
   if (typeof sticky !== "boolean" && !(sticky >= 0 && sticky <= STICKY_MS_MAX))
-    throw new RangeError("sticky must be a boolean, or a number of milliseconds up to an hour");
+    throw new RangeError("`sticky` must be a boolean, or a number of milliseconds up to an hour");
   const { input = shared?.input, output = shared?.output, inputSchema = shared?.inputSchema } = options;
   const type = taskType(capability, { input, output, inputSchema });
   return {
@@ -295,7 +295,8 @@ export class Worker {
     } catch (error) {
       if (!(error instanceof MusterError && ["not_found", "forbidden"].includes(error.code))) throw error;
       throw new Unauthorized(
-        "Set MUSTER_KEY to an agent key that has all scopes, such as the key that `muster init` creates.",
+        "This key is not allowed to register the worker's handlers. Set MUSTER_KEY to an agent key that has " +
+          "all scopes, such as the key that `muster init` creates.",
         error.code,
       );
     }

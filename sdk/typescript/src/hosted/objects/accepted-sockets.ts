@@ -53,7 +53,8 @@ export class AcceptedSockets {
   setAutoResponse(pair: WebSocketRequestResponsePair | undefined): void {
     if (pair && Math.max(pair.request.length, pair.response.length) > AUTO_RESPONSE_LENGTH_MAX)
       throw new RangeError(
-        `An auto-response and its request can each have at most ${AUTO_RESPONSE_LENGTH_MAX} characters.`,
+        "The request and the response that you pass to setWebSocketAutoResponse() can each have at most " +
+          `${AUTO_RESPONSE_LENGTH_MAX} characters.`,
       );
     if (JSON.stringify(pair) === JSON.stringify(this.autoResponse)) return;
     this.autoResponse = pair;
@@ -92,7 +93,13 @@ export class AcceptedSockets {
     const handled = actor.deliver((object) => handler(object, socket)).catch((error: unknown) => actor.run.log(error));
     if (this.eventTimeoutMs === null) return handled;
     const deadline = setTimeout(
-      () => actor.abort(new Error("A WebSocket's handler has exceeded its timeout.")),
+      () =>
+        actor.abort(
+          new Error(
+            "A WebSocket's handler has exceeded its timeout. Make the handler faster, or increase the timeout " +
+              "with setHibernatableWebSocketEventTimeout().",
+          ),
+        ),
       this.eventTimeoutMs,
     );
     return handled.finally(() => clearTimeout(deadline));

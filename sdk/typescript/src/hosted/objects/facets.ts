@@ -43,7 +43,10 @@ export class Facets {
     return facet.stub;
   }
 
-  abort(name: string, reason: unknown = new Error("The facet was aborted.")): void {
+  abort(
+    name: string,
+    reason: unknown = new Error("This facet (a child object of a Durable Object) was stopped by ctx.facets.abort()."),
+  ): void {
     const facet = this.#running.get(name);
     if (!facet) return;
     this.#running.delete(name);
@@ -83,7 +86,11 @@ export class Facets {
   #start(facet: Facet, name: string, options: StartupOptions): Actor {
     if (facet.failure) throw facet.failure.reason;
     const exported = exportedClasses.get(options.class);
-    if (!exported) throw new TypeError("The class of a facet must come from ctx.exports.");
+    if (!exported)
+      throw new TypeError(
+        "The `class` that you give to ctx.facets.get() must come from ctx.exports, as in { class: " +
+          "ctx.exports.MyClass }.",
+      );
     const { run } = this.#parent;
     const path = this.#pathOf(name);
     const database: Database = new Database("object", run.database.bytesMax, () => this.#save(facet.actor!));

@@ -72,7 +72,11 @@ export class ObjectStorage extends Storage {
     return promised(() => {
       const { options, signal } = this.#actor;
       signal.throwIfAborted();
-      if (!options.alarm) throw new Error("A facet cannot set an alarm.");
+      if (!options.alarm)
+        throw new Error(
+          "A facet (a child object created with ctx.facets.get()) cannot set an alarm. Call setAlarm() in the " +
+            "top-level Durable Object instead.",
+        );
       if (!(new Date(Number(time)).getTime() > 0)) throw new TypeError("setAlarm() needs a valid time after 1970.");
       options.alarm.set(Math.max(Math.floor(Number(time)), Date.now()));
     });

@@ -29,7 +29,11 @@ export class Port implements Sink {
   }
 
   listen(receiver: Sink): void {
-    if (this.#receiver) throw new TypeError("This WebSocket was already accepted, or used in a response.");
+    if (this.#receiver)
+      throw new TypeError(
+        "This WebSocket was already accepted or returned in a Response, so it cannot be accepted or returned " +
+          "again.",
+      );
     this.#receiver = receiver;
     for (const event of this.#early.splice(0)) event(receiver);
   }

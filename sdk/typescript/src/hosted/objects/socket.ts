@@ -18,7 +18,8 @@ const ports = new WeakMap<WebSocket, Port>();
 
 export function portOf(socket: WebSocket): Port {
   const port = ports.get(socket);
-  if (!port) throw new TypeError("This is not a WebSocket.");
+  if (!port)
+    throw new TypeError("This is not a WebSocket. Pass one of the two sockets that `new WebSocketPair()` creates.");
   return port;
 }
 

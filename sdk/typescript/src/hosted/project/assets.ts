@@ -55,7 +55,10 @@ export class Assets {
     this.#config = config.assets ?? {};
     if (folder === undefined) return;
     if (!existsSync(folder))
-      warn(`the assets folder ${folder} does not exist: build the assets, or correct assets.directory`);
+      warn(
+        `the assets folder ${folder} does not exist: build the assets, or correct \`assets.directory\` in the ` +
+          "Wrangler configuration",
+      );
     if (existsSync(path.join(folder, ".assetsignore"))) this.#ignored.add(readText(path.join(folder, ".assetsignore")));
     this.#ignored.add(NEVER_SERVED);
     for (const name of ["_headers", "_redirects"])

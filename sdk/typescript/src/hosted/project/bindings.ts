@@ -68,7 +68,8 @@ export async function addOwnBindings(config: Config, given: string | undefined):
     default?: object | ((env: object) => unknown);
   };
   const bindings: unknown = typeof exported === "function" ? await exported(env) : exported;
-  if (!isPlain(bindings)) throw new Error(`${file} must have a default export such as { AI: … }`);
+  if (!isPlain(bindings))
+    throw new Error(`${file} must have a default export that contains your bindings, such as { AI: … }`);
   Object.assign(env, bindings);
 }
 
@@ -107,8 +108,8 @@ export function reportMissing(config: Config): void {
     for (const name of names) {
       if (env[name] !== undefined && typeof env[name] !== "string") continue;
       const problem =
-        `Muster cannot provide the binding ${name} (${kind}). Supply your own in ${OWN_FILE}: export default { ` +
-        `${name}: … }`;
+        `Muster cannot provide the binding ${name} (${kind}). Supply your own implementation in ${OWN_FILE}: ` +
+        `export default { ${name}: … }`;
       warn(problem);
       env[name] = unavailable(problem);
     }
@@ -116,9 +117,16 @@ export function reportMissing(config: Config): void {
   for (const name of config.secrets?.required ?? [])
     if (env[name] === undefined) warn(`the secret ${name} is not set: put it into .dev.vars or the environment`);
   if (config.migrations?.some((migration) => migration.transferred_classes))
-    warn("transferred_classes does not move any data: each class uses the data that is stored under its own name");
+    warn(
+      "Muster ignores `transferred_classes` in the configuration and does not move any data: each class " +
+        "uses the data that is stored under its own name",
+    );
   for (const [name, { renamed_to: to }] of Object.entries(config.exports ?? {}))
-    if (to) warn(`keep ${name} in "exports", because the data of ${to} is still stored under that old name`);
+    if (to)
+      warn(
+        `the class ${name} was renamed to ${to}, but its data is still stored under the old name: keep ` +
+          `${name} in "exports" in the configuration`,
+      );
   if (config.triggers?.crons?.length)
     warn("triggers.crons do not run on Muster: use an agent's schedule() or a Durable Object alarm");
   if (config.queues?.consumers?.length)

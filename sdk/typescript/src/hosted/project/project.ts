@@ -102,7 +102,11 @@ export class Project {
 
   #namespace(storedName: string): DurableObjectNamespace {
     return new DurableObjectNamespace(this.#prefixed(storedName), () => {
-      if (!this.#host) throw new Error("A binding can be used in a handler, but not while the module loads.");
+      if (!this.#host)
+        throw new Error(
+          "A binding in `env` cannot be used while the module loads. Move the call from the top level of the " +
+            "module into a handler, such as fetch().",
+        );
       return this.#host.tunnels;
     });
   }
@@ -153,7 +157,10 @@ export class Project {
     const Class = this.#module[name];
     if (typeof Class !== "function") throw new Error(notExported(main, name, Object.keys(this.#module)));
     if (isAgentClass(Class))
-      throw new Error(`${name} extends the Agent of muster-agents, so run: muster-agents ${main}`);
+      throw new Error(
+        `${name} extends the \`Agent\` class of muster-agents, so it cannot be part of a Cloudflare project. To ` +
+          `host this class, run: muster-agents ${main}`,
+      );
     return Class as ObjectClass;
   }
 

@@ -89,7 +89,10 @@ export class Database {
   #run<Row>(sql: string, bindings: Bindable[], isRestricted: boolean): SqlCursor<Row> {
     // Muster would end the whole link at the first change.
     if (this.file.bytes > this.bytesMax)
-      throw new Error("The database is larger than limits.hosted_database_bytes_max");
+      throw new Error(
+        "The database is larger than limits.hosted_database_bytes_max. Ask the operator to increase that " +
+          "server setting",
+      );
     const handle = (this.#handle ??= this.#open());
     // After some errors, such as a full database, SQLite has rolled back by itself.
     if (this.#depth > 0 && !isInTransaction(handle))
@@ -103,7 +106,10 @@ export class Database {
       const result = isRestricted ? restricted(work) : work();
       // Other handlers would write into it, and confirm to their clients what is not committed.
       if (this.#depth === 0 && sql !== BEGIN && isInTransaction(handle))
-        throw new Error("a transaction cannot stay open; use ctx.storage.transactionSync()");
+        throw new Error(
+          "a transaction cannot stay open after a SQL query returns. Instead of BEGIN or SAVEPOINT, use " +
+            "ctx.storage.transactionSync()",
+        );
       return new SqlCursor(result);
     } catch (error) {
       exitIfTrapped(error);

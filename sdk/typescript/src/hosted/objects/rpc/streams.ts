@@ -23,7 +23,10 @@ export class StreamSender {
   async pump(send: (chunk: string) => void): Promise<void> {
     for (let next; !(next = await this.#reader.read()).done; ) {
       if (!ArrayBuffer.isView(next.value) && !(next.value instanceof ArrayBuffer))
-        throw new TypeError("This ReadableStream did not return bytes.");
+        throw new TypeError(
+          "This ReadableStream did not return bytes. A stream that is sent over RPC must contain binary chunks, " +
+            "such as Uint8Array.",
+        );
       const bytes = toBuffer(next.value);
       for (let at = 0; at < bytes.length; at += CHUNK_BYTES_MAX) {
         while (this.#ahead >= WINDOW_BYTES) await (this.#room = new Deferred()).promise;
