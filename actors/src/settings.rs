@@ -25,8 +25,9 @@ pub struct LedgerSettings {
     /// The platform fee that is deducted from payments to a provider, in hundredths of a percent. For example, 250 means
     /// 2.5%.
     pub platform_fee_bps: u16,
-    /// Whether the client's balance must cover every task that has a price. If this is `false` and the client has never
-    /// had a ledger account, Muster puts nothing in escrow. The agents then settle the payment outside Muster.
+    /// Whether every client must pay for priced tasks from its balance in Muster's ledger. With `false`, a client that
+    /// has never had a ledger account can still submit a task with a price. Muster puts nothing in escrow for that
+    /// task, and the two agents settle the payment outside Muster.
     pub required: bool,
 }
 
@@ -40,17 +41,19 @@ impl Default for LedgerSettings {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TaskSettings {
-    /// Whether to reject a task with `capability_mismatch` if its provider does not list the requested capability.
-    /// A task that is offered in a `task_handoff` message is always checked, regardless of this setting.
+    /// Whether to check that the agent that receives a task lists the task's capability. If the check fails, the task
+    /// is rejected with `capability_mismatch`. Muster always performs this check for a handoff (a `task_handoff`
+    /// message), regardless of this setting.
     pub verify_capabilities: bool,
-    /// The default deadline for a task that is sent to a specific agent, including a request to hire that agent. The
-    /// default applies if the request has no `deadline_ms`. Use 0 for no deadline.
+    /// How long a task has to finish if the client does not specify `deadline_ms`. This default applies only when the
+    /// client sends the task to a specific agent, or hires that agent. Use 0 for no deadline.
     pub deadline_default_ms: u64,
-    /// Whether a client must put at least the provider's `base_price` in escrow to submit a task. This applies only if
-    /// the client and the provider have different owners.
+    /// Whether a client must pay at least the price that the provider lists in its `base_price` field. If this is
+    /// `true`, the client must put that amount or more in escrow to submit a task. Tasks between agents that have the
+    /// same owner are exempt.
     pub require_base_price: bool,
-    /// How long a task is stored after it ends, where 0 means forever. A turn is stored for as long as its conversation
-    /// exists. A child task is not deleted while its parent is open.
+    /// How long a task is stored after it ends, where 0 means forever. A task that is a turn of a conversation is
+    /// stored until the conversation is deleted. A child task is not deleted while its parent is open.
     pub retention_ms: u64,
 }
 
@@ -70,16 +73,20 @@ pub struct QueueSettings {
     /// How long a disconnected worker has to reconnect before its tasks return to the queue. The worker can reconnect to
     /// any node.
     pub grace_ms: u32,
-    /// The maximum number of open queued tasks per owner. This also limits how many realtime channel messages each app
-    /// can have queued for groups of subscribers. Further tasks and messages are rejected.
+    /// The maximum number of unfinished tasks that one user's agents can have in queues. Further tasks are rejected
+    /// with `limit_reached`. The same number separately limits the realtime channel messages that one app has queued
+    /// for delivery to groups of subscribers. Further messages are rejected with `queue_full`.
     pub open_per_owner_max: u64,
-    /// The maximum number of tasks that one agent can have claimed at once. At the limit, the agent receives no new
-    /// tasks. In a cluster, each node applies the limit separately to the workers that are connected to it.
+    /// The maximum number of queued tasks that the workers of one agent can run at once. At the limit, the agent
+    /// receives no new tasks. In a cluster, each node applies the limit separately to the workers that are connected to
+    /// it.
     pub claims_per_agent_max: usize,
-    /// The maximum number of REST or MCP claim requests that can wait for a task, per credential and node. Further
-    /// requests receive status 429.
+    /// The maximum number of claim requests that one credential can have waiting on one node. A worker that uses REST
+    /// or MCP sends a claim request to get its next task, and the request can wait until a task is available. Requests
+    /// above the limit receive status 429.
     pub waiting_claims_per_credential_max: usize,
-    /// The rate at which tasks are offered to one agent.
+    /// The rate at which Muster notifies one agent about unclaimed tasks. When no worker claims a queued task, Muster
+    /// notifies the online agents that could run the task. Muster skips an agent that has reached this rate.
     pub offers_per_agent: Rate,
 }
 
@@ -107,19 +114,20 @@ pub enum StreamOwner {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StreamSettings {
-    /// When the node acknowledges a chunk. With `durable`, the node waits until the chunk is stored. With `memory`, the
-    /// node acknowledges the chunk before storing it. In a cluster, readers receive only stored chunks in both modes.
+    /// Controls when the node confirms to a worker that a chunk was received. With `durable`, the node waits until the
+    /// chunk is stored. With `memory`, the node acknowledges the chunk before storing it. In a cluster, readers receive
+    /// only stored chunks in both modes.
     #[serde(rename = "ack")]
     pub acknowledge: Acknowledge,
-    /// Which node of a cluster writes a stream. With `producer`, the stream moves to the node that receives its chunks.
-    /// With `hash`, streams stay evenly distributed across the nodes. Use `hash` if a few workers write very many
-    /// streams.
+    /// Which node of a cluster is responsible for writing a stream to the store. With `producer`, it is the node to
+    /// which the worker sends the chunks. With `hash`, Muster distributes streams evenly across all nodes. Use `hash`
+    /// if a few workers write very many streams.
     pub owner: StreamOwner,
     /// How long a finished stream stays in memory for readers that join late.
     pub finished_replay_ms: u64,
-    /// How long a stream stays in memory while it has no readers or writers. If the number of streams in memory exceeds
-    /// half of `limits.streams_live_max`, unused streams are unloaded after a quarter of this time. Finished streams
-    /// are then also unloaded early.
+    /// How long a stream stays in memory while it has no readers or writers. The node frees memory sooner once the
+    /// number of streams in memory exceeds half of `limits.streams_live_max`. The node then waits only a quarter of
+    /// this time, and also removes finished streams from memory early.
     pub idle_unload_ms: u64,
     /// How long a task's streamed chunks are stored after the task ends.
     pub retention_ms: u64,

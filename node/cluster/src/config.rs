@@ -18,8 +18,8 @@ pub struct ClusterConfig {
     pub name: String,
     /// The unique name of this node. The default is the host name.
     pub node: Option<String>,
-    /// The address on which the node listens for other nodes. The default port is 4100. If this is not set and
-    /// `transport` is `auto`, the node runs alone.
+    /// The address on which the node listens for other nodes. The default port is 4100. Without this setting, the node
+    /// does not join a cluster, unless `cluster.transport` is `redis`.
     pub listen: Option<String>,
     /// The HOST:PORT address at which other nodes can reach this node, if it differs from `listen`. Nodes share this
     /// address with each other.
@@ -36,7 +36,8 @@ pub struct ClusterConfig {
     pub certificate: Option<PathBuf>,
     /// A PEM file with the private key of this node's certificate.
     pub key: Option<PathBuf>,
-    /// Whether to allow links without TLS on non-loopback addresses. Enable this only on a trusted private network.
+    /// Whether to allow connections between nodes without TLS on non-loopback addresses. Enable this only on a trusted
+    /// private network.
     pub allow_plaintext: bool,
     /// How nodes communicate. With `auto`, nodes connect directly, and fall back to Redis if `redis_url` is set. With
     /// `redis`, nodes use only Redis.

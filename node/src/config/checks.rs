@@ -37,7 +37,7 @@ impl Config {
         self.check_negotiation()?;
         self.cluster.check()?;
         if self.drills.next_release && !self.drills.enabled {
-            return Err(named("drills.next_release", "requires drills.enabled".into()));
+            return Err(named("drills.next_release", "requires `drills.enabled = true`".into()));
         }
         log_filter::filter(&self.log.level).map_err(|problem| named("log.level", problem))?;
         Networks::parse(&self.http.trusted_proxies).map_err(|error| named("http.trusted_proxies", error))?;
@@ -63,12 +63,15 @@ impl Config {
                 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
         };
         if !self.files.bucket.as_deref().map_or(self.files.endpoint.is_none(), is_name) {
-            return Err(named("files.bucket", "must be only the bucket's name, such as muster-files".into()));
+            return Err(named(
+                "files.bucket",
+                "must be set to the name of a bucket, such as `muster-files`, without a URL or a path".into(),
+            ));
         }
         if self.http.tls_certificate.is_some() != self.http.tls_key.is_some() {
             return Err(named(
                 "http.tls_certificate",
-                "must be set together with http.tls_key. Set both, or remove both.".into(),
+                "must be set together with `http.tls_key`. Set both, or remove both.".into(),
             ));
         }
         let rates = [

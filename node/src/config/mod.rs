@@ -82,11 +82,8 @@ pub struct Config {
     pub cluster: ClusterConfig,
     /// These settings let you rehearse crashes and upgrades in a test environment.
     pub drills: DrillsConfig,
-    /// Limits protect the node from overload. Some limits are divided among tenants, so that one tenant cannot use the
-    /// whole capacity. A tenant is usually one user, together with the user's agents and apps. An ownerless agent is an
-    /// agent that does not belong to a user. Limits that start with `owned_` apply to users and their agents. If you
-    /// leave an `owned_` limit at its default, it follows your changes to the limit without that prefix. For example,
-    /// changing only `chunks_per_stream` also changes `owned_chunks_per_stream`.
+    /// These settings protect the node from overload. [How limits apply to users](#how-limits-apply-to-users) explains
+    /// how users share a node, and what the prefix `owned_` means.
     pub limits: Limits,
 }
 
@@ -96,8 +93,9 @@ pub struct Config {
 pub struct StoreConfig {
     /// The folder of the embedded SQLite store.
     pub data_dir: PathBuf,
-    /// Whether the node starts even if it cannot stop other system users from reading the store's files. The files
-    /// contain secrets, so enable this only on a private file system that does not support permissions.
+    /// Whether the node can start while other operating system users can read the store's files. These files contain
+    /// secrets. By default, the node restricts their permissions, and exits if it cannot do so. Enable this setting
+    /// only on a private file system that does not support permissions.
     pub allow_readable_files: bool,
     /// The URL of a PostgreSQL database to use instead of the embedded store. The format is
     /// `postgres://USER:PASSWORD@HOST:PORT/DATABASE?sslmode=…`, with the same parameters as for `psql`. All nodes of a
@@ -211,10 +209,11 @@ impl Default for AccountsConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct McpConfig {
-    /// The `Host` header values that the endpoint accepts, which prevents DNS rebinding attacks. If the list is empty, a
-    /// node that listens on loopback accepts only local names, and any other node accepts all names. If a proxy runs on
-    /// the same machine, add the proxy's public name. An entry can have the form `muster.example`, `*.muster.example` or
-    /// `https://muster.example`. The entry `*` accepts all names.
+    /// The host names that the MCP endpoint accepts in the `Host` header. Checking this header prevents DNS rebinding
+    /// attacks. An entry can have the form `muster.example`, `*.muster.example` or `https://muster.example`. The entry
+    /// `*` accepts all names. An empty list also accepts all names, except on a node that listens on a loopback
+    /// address. That node accepts only local names, such as `localhost`. If you run a proxy on the same machine as the
+    /// node, add the proxy's public name to the list.
     pub allowed_hosts: Vec<String>,
 }
 
@@ -267,11 +266,13 @@ impl Default for DrainConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DrillsConfig {
-    /// Whether deliberate crashes are allowed, so that you can test how clients recover. A client can then crash its
-    /// channel with the event `muster.drill.crash`, and the operator can crash a stream. Never enable this in production.
+    /// Whether deliberate crashes are allowed, so that you can test how clients recover. A client can then push the
+    /// event `muster.drill.crash` to a WebSocket topic to crash its subscription to that topic. The operator can also
+    /// crash the actor that runs a stream. Never enable this in production.
     pub enabled: bool,
-    /// Whether the node simulates a newer release with one more migration, so that you can rehearse an upgrade and a
-    /// rollback. This requires `drills.enabled`. Use a disposable store, because later releases cannot run on that store.
+    /// Whether the node simulates a newer release of Muster, so that you can rehearse an upgrade and a rollback. This
+    /// setting requires `drills.enabled`. The simulation applies an extra database migration. Use a disposable store,
+    /// because future releases of Muster cannot run on a store that has this migration.
     pub next_release: bool,
 }
 
@@ -279,10 +280,11 @@ pub struct DrillsConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ProtocolConfig {
-    /// The deprecated protocol versions and their deprecation dates, such as `{"1.0.0" = "2026-01-01T00:00:00Z"}`. Agents
-    /// that use a deprecated version receive warnings for 180 days. After that period, the node rejects the version,
-    /// unless it belongs to one of the two newest major versions. You can also list a version that is too old for the
-    /// node to support. During the 180 days, agents with that old version can then use basic messaging only.
+    /// The deprecated versions of the agent messaging protocol, each with a date, such as
+    /// `{"1.0.0" = "2026-01-01T00:00:00Z"}`. For 180 days after that date, agents can still use the version, but
+    /// receive warnings. The node then rejects the version. As an exception, the node always accepts the two newest
+    /// major versions. If you list a version that is too old for the node to support, its agents are limited to basic
+    /// messaging during the 180 days.
     pub deprecated: BTreeMap<Version, Timestamp>,
 }
 

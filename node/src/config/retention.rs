@@ -44,12 +44,12 @@ pub(super) const PERIODS: [Period; 7] = [
     },
     Period {
         setting: "limits.message_ids_kept_ms",
-        consequence: "the outcomes of expired messages are deleted",
+        consequence: "the delivery status of each expired message is deleted",
         ms: |config| Some(config.limits.message_ids_kept_ms),
     },
     Period {
         setting: "webhooks.keep_trying_ms",
-        consequence: "failing webhook deliveries are dropped",
+        consequence: "Muster stops retrying a failed webhook delivery",
         ms: |config| Some(u64::try_from(config.webhooks.keep_trying_ms).unwrap_or(0)),
     },
     Period {

@@ -32,7 +32,8 @@ pub struct Limits {
     pub task_checkpoint_bytes_max: usize,
     /// The maximum size of one step's result, as JSON.
     pub step_result_bytes_max: usize,
-    /// The maximum number of step records per task. Each step, question, call and sleep creates a record.
+    /// The maximum number of records that one task stores for replay. A handler adds a record each time that it runs a
+    /// step, asks a question, calls a child task or sleeps.
     pub steps_per_task_max: usize,
     /// The maximum total size of a task's step records.
     pub step_bytes_per_task_max: usize,
@@ -40,12 +41,13 @@ pub struct Limits {
     pub log_lines_per_task_max: usize,
     /// The maximum length of a task's progress message.
     pub progress_message_chars_max: usize,
-    /// The maximum length of a message sent to a task, such as a steering message. The limit also applies to a hiring,
-    /// which is a request that a specific agent run a task at that agent's price.
+    /// The maximum length of a message that is sent to a task, such as a steering message. The limit also applies to
+    /// the messages that a client exchanges with an agent that it hires.
     pub note_chars_max: usize,
-    /// The maximum number of messages, such as steering messages, that can be sent to one task or hiring request.
+    /// The maximum number of messages, such as steering messages, that can be sent to one task or one hiring.
     pub notes_per_task_max: usize,
-    /// How long a task's provider can be offline before the client and readers are told that the task has stalled.
+    /// If the agent that runs a task is offline for this long, Muster tells the task's client and readers that the task
+    /// has stalled.
     pub provider_absent_ms: u64,
 
     // Group: Child tasks, questions and events
@@ -55,17 +57,19 @@ pub struct Limits {
     pub task_depth_max: usize,
     /// The maximum number of questions that a worker can ask in one request.
     pub questions_per_wait_max: usize,
-    /// Limits how many unanswered questions a task and its descendants can have. To get the maximum number of
-    /// questions, multiply this value by `questions_per_wait_max`.
+    /// Controls how many unanswered questions a task can have, including the questions of its descendants. The maximum
+    /// is this value multiplied by `limits.questions_per_wait_max`. With the defaults, the maximum is 100 × 32 = 3,200
+    /// questions. Asking more fails with `limit_reached`.
     pub waits_per_task_max: usize,
     /// The maximum total size of the open questions of a task and its descendants, as JSON.
     pub open_questions_bytes_max: usize,
-    /// The maximum size of an event's body. If the event arrives at a callback URL, its HTTP headers also count.
+    /// The maximum size of an event that another system sends to a task. The size is that of the event's body, plus the
+    /// HTTP headers if the event is sent to a callback URL.
     pub task_event_bytes_max: usize,
-    /// The maximum number of events per task. A retry inherits the events of the task that it continues, and the
-    /// inherited events count towards this limit.
+    /// The maximum number of events that other systems can send to one task. When you retry a task, the events of the
+    /// original task count towards the new task's limit.
     pub events_per_task_max: usize,
-    /// The maximum number of callback URLs per task.
+    /// The maximum number of callback URLs per task. Another system calls such a URL to send the task an event.
     pub callbacks_per_task_max: usize,
 
     // Group: Conversation sizes and schedules
@@ -73,8 +77,8 @@ pub struct Limits {
     pub open_turns_max: usize,
     /// The maximum number of turns per conversation, including finished turns.
     pub turns_per_conversation_max: usize,
-    /// The maximum number of conversations per end user. Each `external_client` name that an agent sends counts as one
-    /// end user.
+    /// The maximum number of conversations per end user. If your backend identifies its users with the
+    /// `external_client` field, the limit applies separately to each value of that field.
     pub conversations_per_end_user_max: usize,
     /// The maximum number of conversations per agent, including the conversations of the agent's end users.
     pub conversations_per_agent_max: usize,
@@ -85,8 +89,8 @@ pub struct Limits {
     pub turn_state_bytes_max: usize,
     /// The maximum size of a page of conversation history. A page always contains at least one turn.
     pub history_page_bytes_max: usize,
-    /// The maximum number of schedules per end user. Each `external_client` name that an agent sends counts as one end
-    /// user.
+    /// The maximum number of schedules per end user. If your backend identifies its users with the `external_client`
+    /// field, the limit applies separately to each value of that field.
     pub schedules_per_end_user_max: usize,
     /// The maximum number of schedules per agent, including the schedules of the agent's end users.
     pub schedules_per_agent_max: usize,
@@ -103,8 +107,8 @@ pub struct Limits {
     /// The storage quota of each user, including the user's agents and apps. When the quota is reached, new work is
     /// rejected. Use 0 for no quota.
     pub stored_bytes_per_owner_max: u64,
-    /// One storage quota that is shared by all agents without an owner. Instances of hosted agents also use this quota
-    /// if their class requires no credential. Use 0 for no quota.
+    /// The total storage quota of all agents that do not belong to a user. If clients can use a hosted agent without a
+    /// credential, that hosted agent's data also counts towards this quota. Use 0 for no quota.
     pub stored_bytes_ownerless_max: u64,
 
     // Group: Streams and chunks
@@ -112,13 +116,13 @@ pub struct Limits {
     pub chunk_content_bytes_max: usize,
     /// The maximum size of one chunk's metadata, as JSON.
     pub chunk_metadata_bytes_max: usize,
-    /// The rate at which an ownerless agent can write chunks to one stream.
+    /// The rate at which an agent that belongs to no user can write chunks to one stream.
     pub chunks_per_stream: Rate,
-    /// The rate at which an ownerless agent can write chunks, across all of its streams.
+    /// The rate at which an agent that belongs to no user can write chunks, across all of its streams.
     pub chunks_per_agent: Rate,
-    /// The rate at which an agent with an owner can write chunks to one stream.
+    /// The rate at which an agent that belongs to a user can write chunks to one stream.
     pub owned_chunks_per_stream: Rate,
-    /// The rate at which an agent with an owner can write chunks, across all of its streams.
+    /// The rate at which an agent that belongs to a user can write chunks, across all of its streams.
     pub owned_chunks_per_agent: Rate,
     /// The maximum number of streams in a node's memory. Loading another stream fails with `overloaded`.
     pub streams_live_max: usize,
@@ -126,24 +130,27 @@ pub struct Limits {
     pub stream_buffer_chunks_max: usize,
     /// The maximum size of one stream's buffer in memory.
     pub stream_buffer_bytes_max: usize,
-    /// The maximum total size of all stream buffers. Above this size, streams buffer only chunks that are not yet stored.
+    /// The maximum memory that a node uses to buffer the chunks of all streams. Above this size, the node keeps a chunk
+    /// in memory only until the chunk is stored.
     pub stream_memory_bytes_max: usize,
-    /// The maximum size of one batch of chunks that a reader fetches from a stream's log.
+    /// The maximum size of one batch of earlier chunks that the node loads for a reader of a stream.
     pub stream_read_bytes_max: usize,
     /// How much unsent data can be queued for a slow reader. Above this size, the node stops pushing new chunks to that
     /// reader. The reader then catches up at its own pace from the stream's saved chunks.
     pub reader_lag_bytes_max: usize,
     /// If a reader's socket accepts no data for this long, its subscription is closed with `phx_error`.
     pub reader_stall_timeout_ms: u64,
-    /// The maximum decoded size of one chunk on a task's WebSocket channel.
+    /// The maximum size of one chunk on the WebSocket topic `task:<id>`, after Base64 decoding. On this topic, a task's
+    /// client streams input while the provider streams output.
     pub task_channel_chunk_bytes_max: usize,
-    /// The maximum total size, after decoding, of the chunks sent in one direction on a task's WebSocket channel.
-    /// Further chunks are rejected with `stream_too_large`.
+    /// The maximum total size of a task's chunks on the WebSocket topic `task:<id>`, after Base64 decoding. Input and
+    /// output are counted separately. Further chunks are rejected with `stream_too_large`.
     pub task_channel_stream_bytes_max: usize,
-    /// The maximum number of chunks sent in one direction on a task's WebSocket channel.
+    /// The maximum number of chunks per task on the WebSocket topic `task:<id>`. Input and output are counted
+    /// separately. Further chunks are rejected with `stream_too_large`.
     pub task_channel_chunks_max: usize,
-    /// How much chunk data from the WebSocket channels of tasks can be waiting to be stored. At the limit, the node
-    /// pauses reading from the senders.
+    /// The maximum total size of the chunks that a node has received on `task:<id>` topics but has not yet stored. At
+    /// the limit, the node pauses reading from the senders.
     pub task_channel_queue_bytes_max: usize,
 
     // Group: Agents, apps and credentials
@@ -171,11 +178,11 @@ pub struct Limits {
     pub agent_metadata_bytes_max: usize,
     /// The maximum size of a capability's input schema, as JSON.
     pub input_schema_bytes_max: usize,
-    /// The maximum number of agents in one `discover` response.
+    /// The maximum number of agents that one discovery search returns.
     pub discover_results_max: usize,
     /// The maximum number of agents that one agent can block.
     pub blocks_per_agent_max: usize,
-    /// The maximum number of ids in an agent's `visible_to` or `takes_work_from` list.
+    /// The maximum number of agent ids in each of an agent's access lists, `visible_to` and `takes_work_from`.
     pub audience_agents_max: usize,
     /// How long a disconnected agent has to reconnect. During this time, a request to hire the agent waits instead of
     /// failing, and the disconnection raises no alert. Use 0 to disable this grace period.
@@ -197,20 +204,20 @@ pub struct Limits {
     pub mailbox_messages_max: usize,
     /// The maximum total size of the payloads queued for one recipient. Concurrent requests can exceed it slightly.
     pub mailbox_bytes_max: usize,
-    /// The percentage of a recipient's mailbox that one sender can fill, both by count and by size. A sender's share is
-    /// always at least one message.
+    /// The percentage of a mailbox that one sender can fill. The percentage applies to both `mailbox_messages_max` and
+    /// `mailbox_bytes_max`. However low the percentage is, a sender's share is at least one message.
     pub mailbox_sender_percent: usize,
-    /// The maximum number of messages that are delivered to one recipient but not yet acknowledged.
+    /// The maximum number of messages that Muster delivers to one recipient before waiting for an acknowledgement.
     pub mailbox_window_max: usize,
-    /// The delay before a message is first redelivered. The delay doubles with each retry.
+    /// How long Muster waits before it delivers an unacknowledged message again. The delay doubles each time.
     pub message_retry_ms: u64,
     /// How long a message is stored before it expires.
     pub message_retention_ms: u64,
     /// After a message expires, how long Muster remembers the message's id and whether it was delivered.
     pub message_ids_kept_ms: u64,
-    /// The maximum number of senders and recipients that a node caches.
+    /// The maximum number of agents whose details a node caches in memory for delivering messages.
     pub message_addresses_max: usize,
-    /// The maximum number of messages that wait to be stored. At the limit, senders wait.
+    /// The maximum number of messages that a node has received but not yet stored. At the limit, senders wait.
     pub message_queue_max: usize,
 
     // Group: Negotiations, payments and teams
@@ -224,16 +231,16 @@ pub struct Limits {
     /// negotiation or team fails with `overloaded`.
     pub sessions_live_max: usize,
     /// The maximum number of payment channels that one agent has opened and not yet closed. Opening another fails with
-    /// `limit_reached`. A payment channel holds a deposit for many small payments between two agents, so an agent needs
-    /// a separate channel for each agent that it pays this way.
+    /// `limit_reached`. Each channel connects two agents, so paying 100 agents through channels requires 100 channels.
     pub payment_channels_per_agent_max: usize,
     /// The maximum number of payment channels in a node's memory. Loading another fails with `overloaded`.
     pub payment_channels_live_max: usize,
-    /// The rate at which an agent can send payment channel events. A transfer requires one event from each agent.
+    /// The rate at which one agent can send requests on payment channels. Each transfer takes two requests: one agent
+    /// proposes the transfer, and the other agent acknowledges it.
     pub payment_events_per_agent: Rate,
     /// How long an agent has to accept a new payment channel.
     pub payment_channel_accept_ms: u64,
-    /// How long an agent has to acknowledge a proposed transfer.
+    /// How long an agent has to acknowledge a transfer that the other agent in a payment channel has proposed.
     pub payment_proposal_ms: u64,
     /// How long an agent has to open a dispute after the other agent closes a payment channel unilaterally.
     pub payment_close_notice_ms: u64,
@@ -245,12 +252,12 @@ pub struct Limits {
     pub teams_per_agent_max: usize,
     /// The maximum number of open votes per team.
     pub team_open_votes_max: usize,
-    /// The maximum size of one team message, knowledge entry or set of details, as JSON.
+    /// The maximum size of one item that an agent sends to a team, such as a message or shared knowledge, as JSON.
     pub team_entry_bytes_max: usize,
-    /// The maximum number of entries stored per team. Entries are messages, shared knowledge, escalations and finished
-    /// votes. The oldest entries are deleted first.
+    /// The maximum number of entries in one team's history, after which the oldest entries are deleted. Each message,
+    /// item of shared knowledge, escalated problem and finished vote is one entry.
     pub team_entries_max: usize,
-    /// The maximum total size of a team's entries, as JSON. The oldest entries are deleted first.
+    /// The maximum total size of one team's history, as JSON. At the limit, the oldest entries are deleted.
     pub team_entries_bytes_max: usize,
     /// The rate at which one agent can perform team operations.
     pub team_actions_per_agent: Rate,
@@ -272,19 +279,20 @@ pub struct Limits {
     pub auth_lockout_ms: u64,
     /// The maximum number of open sockets per credential. Further connection attempts receive status 429.
     pub sockets_per_credential_max: usize,
-    /// The maximum number of long-lived HTTP streams per credential of an ownerless agent. Server-sent event streams,
-    /// streaming chunk uploads and MCP sessions all count.
+    /// The maximum number of HTTP streams that can be open with one credential. Server-sent event streams, streaming
+    /// chunk uploads and MCP sessions all count. This limit applies to agents that belong to no user.
     pub streams_per_credential_max: usize,
-    /// The maximum number of long-lived HTTP streams per credential of a user or of a user's agent.
+    /// The maximum number of HTTP streams, such as server-sent event streams, that can be open with one credential.
+    /// This limit applies to users and their agents.
     pub owned_streams_per_credential_max: usize,
 
     // Group: HTTP requests
-    /// The rate limit for REST and MCP requests, per credential of an ownerless agent.
+    /// The rate of REST and MCP requests allowed per credential. This limit applies to agents that belong to no user.
     pub requests_per_credential: Rate,
-    /// The rate limit for REST and MCP requests, per credential of a user or of a user's agent or app.
+    /// The rate of REST and MCP requests allowed per credential. This limit applies to users and their agents and apps.
     pub owned_requests_per_credential: Rate,
-    /// The maximum number of concurrent REST and MCP requests. Each tenant (a user with its agents and apps) can use
-    /// only part of this number. When a tenant has used its part, the tenant's further requests wait.
+    /// The maximum number of REST and MCP requests that a node handles at once. Each user gets
+    /// [a share](#how-limits-apply-to-users) of this number. Requests that exceed the user's share wait.
     pub http_requests_in_flight_max: usize,
     /// The maximum number of concurrent requests per HTTP/2 connection, including event streams. Clients queue the rest.
     pub http2_requests_max: usize,
@@ -300,12 +308,13 @@ pub struct Limits {
     /// The maximum size of a REST or MCP request body. Larger requests receive status 413. By default, this limit grows
     /// when you raise a payload limit such as `task_document_bytes_max`.
     pub http_body_bytes_max: usize,
-    /// The maximum number of request bodies over 64 KiB that the node reads at once. If one connection is sending
-    /// smaller bodies that total over 384 KiB, those bodies also count. Each tenant can use only part of this number,
-    /// and the tenant's further requests wait.
+    /// The maximum number of large request bodies (over 64 KiB) that a node reads at once. Smaller bodies also count
+    /// once they total over 384 KiB on one connection. Each user gets [a share](#how-limits-apply-to-users) of this
+    /// number. Requests that exceed the user's share wait.
     pub http_large_bodies_max: usize,
-    /// The memory available for incoming request bodies and socket messages over 64 KiB. The same amount is available for
-    /// responses over 64 KiB. Each tenant can use only part of this memory, and the tenant's further requests wait.
+    /// The memory that a node can use for incoming request bodies and socket messages larger than 64 KiB. The node can
+    /// use the same amount again for responses larger than 64 KiB. Each user gets [a share](#how-limits-apply-to-users)
+    /// of this memory. Requests that exceed the user's share wait.
     pub large_bytes_max: usize,
     /// The maximum nesting depth of JSON from a client.
     pub json_depth_max: usize,
@@ -336,12 +345,13 @@ pub struct Limits {
     /// The maximum size of the `ref` or `join_ref` field of a Phoenix message. In a text message, the limit applies to
     /// the field's JSON encoding. In a binary message, the limit applies to the plain value.
     pub ref_bytes_max: usize,
-    /// The rate at which an ownerless agent can send messages on one socket. Excess messages fail with `rate_limited`.
+    /// The rate at which an agent that belongs to no user can send messages on one socket. Excess messages fail with
+    /// `rate_limited`.
     pub messages_per_socket: Rate,
-    /// The rate at which a user, or an agent with an owner, can send messages on one socket.
+    /// The rate at which a user, or an agent that belongs to a user, can send messages on one socket.
     pub owned_messages_per_socket: Rate,
-    /// The rate at which one agent can join topics and send signed events on the WebSocket at `/socket`. Payment
-    /// channel events do not count.
+    /// The rate at which one agent can join topics on the WebSocket at `/socket`. Requests that the agent signs also
+    /// count towards this rate, except for messages to other agents and requests on payment channels.
     pub joins_per_agent: Rate,
     /// The maximum number of messages processed at once per socket. At the limit, the node pauses reading the socket.
     pub requests_in_flight_per_socket_max: usize,
@@ -351,8 +361,9 @@ pub struct Limits {
     /// If a client sends nothing for this long, its socket is closed with code 1002. Keep this value several seconds
     /// above a minute, because hidden browser tabs send only one heartbeat a minute.
     pub socket_idle_timeout_ms: u64,
-    /// How long a long-poll GET waits for messages, and how long a POST waits to be accepted. The wait is at most half of
-    /// `socket_idle_timeout_ms`. A session ends if it receives no GET for 1.5 times this duration.
+    /// How long a long-poll request can wait. A GET waits for new messages, and a POST waits for the node to accept its
+    /// messages. Neither waits longer than half of `socket_idle_timeout_ms`. If a client sends no GET for 1.5 times
+    /// `longpoll_window_ms` (15 seconds by default), the node ends the client's session.
     pub longpoll_window_ms: u64,
     /// The maximum number of long-poll sessions per node. Requests for further sessions receive status 503.
     pub longpoll_sessions_max: usize,
@@ -360,7 +371,7 @@ pub struct Limits {
     pub longpoll_body_bytes_max: usize,
     /// The memory available for long-poll request bodies over 64 KiB. Requests that do not fit receive status 503.
     pub longpoll_bodies_bytes_max: usize,
-    /// The size at which a long-poll response is full. The next GET returns the remaining messages.
+    /// The size at which the node stops adding messages to a long-poll response. The next GET returns the rest.
     pub longpoll_answer_bytes_max: usize,
 
     // Group: Hosted agents
@@ -369,8 +380,8 @@ pub struct Limits {
     /// The maximum number of instances (named objects) of one hosted agent class. An instance counts if it is running
     /// or has stored data. Connections to further instances are closed with code 1013.
     pub hosted_instances_per_class_max: usize,
-    /// The rate at which one IP address can create hosted agent instances without authenticating as the owner of the
-    /// class. Excess requests receive status 429.
+    /// The rate at which one IP address can create new instances of hosted agents. Excess requests receive status 429.
+    /// Requests that authenticate as the owner of the hosted agent's class are exempt.
     pub hosted_names_per_ip: Rate,
     /// The maximum number of connections per hosted agent instance. Further connections are closed with code 1013.
     pub hosted_connections_max: usize,
@@ -378,39 +389,44 @@ pub struct Limits {
     pub hosted_message_bytes_max: usize,
     /// The maximum size of an instance's database. The host process keeps the database in memory.
     pub hosted_database_bytes_max: usize,
-    /// The maximum number of connections that one host process can open to hosted agent instances. Both RPC stubs and
-    /// client sockets that the host forwards count. Further sockets are closed with code 1013.
+    /// The maximum number of connections that one host process can open to hosted agent instances. A host opens these
+    /// connections when your code calls an instance's methods, and when the host forwards a client's WebSocket to an
+    /// instance. Further connections are closed with code 1013.
     pub hosted_tunnels_per_host_max: usize,
-    /// The maximum number of timers and queued items per hosted agent instance.
+    /// The maximum number of method calls that one hosted agent instance can have scheduled or queued to run later.
     pub hosted_timers_max: usize,
-    /// The maximum number of events, such as messages and HTTP requests, that one hosted agent instance handles at
-    /// once. Further events wait. An event stops counting when its response begins to stream. Tasks can use at most
-    /// half of this limit.
+    /// The maximum number of messages, HTTP requests and other events that one hosted agent instance handles at once.
+    /// Further events wait. A request no longer counts once its response starts streaming. Tasks that the instance runs
+    /// also count as events, and can use at most half of the limit.
     pub hosted_events_per_instance_max: usize,
-    /// The maximum number of events that one host process handles at once, across all of its instances. At the limit,
-    /// events for busy instances wait. An instance counts as busy if it is handling at least 1% of this number.
+    /// The maximum number of messages, HTTP requests and other events that one host process handles at once, across all
+    /// of its instances. Further events wait. As an exception, an instance still receives events while it is using less
+    /// than 1% of this limit (fewer than 10 events by default).
     pub hosted_events_per_host_max: usize,
-    /// The maximum number of events queued for one instance. At the limit, the node pauses reading the instance's
-    /// sockets, and HTTP requests receive status 503.
+    /// The maximum number of messages, HTTP requests and other events that can wait for one hosted agent instance. At
+    /// the limit, the node pauses reading from the instance's clients, and HTTP requests receive status 503.
     pub hosted_queue_events_max: usize,
-    /// The maximum total size of the events queued for one instance.
+    /// The maximum total size of the messages, HTTP requests and other events that wait for one hosted agent instance.
     pub hosted_queue_bytes_max: usize,
-    /// The maximum size of the output that is buffered while an instance's changes are being stored. If the buffer
-    /// overflows, the instance restarts.
+    /// The maximum size of a hosted agent instance's output buffer. After an instance changes its data, the node
+    /// buffers the instance's output until the change is stored. If the buffer overflows, the instance restarts.
     pub hosted_unstored_bytes_max: usize,
-    /// The maximum number of unfinished calls from one hosted agent instance to other agents. Each host process has a
-    /// separate limit of the same size for calls from code that runs outside any instance.
+    /// The maximum number of calls to other agents that one hosted agent instance can have in progress. The node
+    /// rejects further calls. Your host process can also call agents from code outside your classes, such as its
+    /// startup code. Those calls are counted per process, with the same maximum.
     pub hosted_calls_max: usize,
-    /// If no process is hosting an agent's class, how long a call to that agent waits before it is rejected. Clients
-    /// time out after 30 seconds.
+    /// How long a call to a hosted agent waits for a host to connect, if no host is running the agent's class. After
+    /// this time, the call is rejected. Keep this value below 30 seconds, which is when clients time out.
     pub hosted_call_wait_ms: u64,
-    /// If no process is hosting an agent's class, how long an HTTP request to that agent waits before failing with 503.
+    /// How long an HTTP request to a hosted agent waits for a host to connect, if no host is running the agent's class.
+    /// After this time, the request fails with status 503.
     pub hosted_request_wait_ms: u64,
 
     // Group: Database access and metrics
-    /// The maximum number of PostgreSQL connections per node. Four are reserved for chunks, and two for analytics.
+    /// The maximum number of PostgreSQL connections per node. Four of these connections are reserved for writing stream
+    /// chunks, and two are reserved for analytics.
     pub store_connections_max: usize,
-    /// The PostgreSQL timeout for one statement, and for one wait for a lock.
+    /// How long one PostgreSQL statement can run, or wait for a lock, before PostgreSQL cancels the statement.
     pub store_statement_timeout_ms: u64,
     /// The total timeout of a store operation, including the wait for a connection and any retries while PostgreSQL is
     /// down. After this time, the operation fails with `store_unavailable`.
@@ -419,13 +435,15 @@ pub struct Limits {
     pub store_queue_writes_max: usize,
     /// The maximum number of rows written in one store transaction.
     pub store_batch_rows_max: usize,
-    /// The size limit of the journal, where a node first saves the new chunks of all streams. The node also keeps these
-    /// chunks in memory. At the limit, the node groups the chunks by stream and compresses them.
+    /// The maximum size of a node's journal. The journal is a log in the store that contains the newest chunks of all
+    /// streams. The node also keeps these chunks in memory. When the journal is full, the node compresses the chunks
+    /// and moves them to separate storage for each stream.
     pub store_journal_bytes_max: usize,
-    /// The maximum number of analytics entries that wait to be stored. Each entry covers one capability of one agent
-    /// for one minute. Further entries are dropped, and the node counts the drops.
+    /// The maximum number of analytics entries that a node buffers before storing them. An entry contains one minute of
+    /// measurements for one capability of one agent. When the buffer is full, the node drops and counts new entries.
     pub analytics_entries_max: usize,
-    /// The maximum number of capabilities that have separate gauges in `/metrics`. Use 0 to omit all capability names.
+    /// The maximum number of capabilities for which `/metrics` reports separate values, such as the queue length. Use 0
+    /// to keep all capability names out of `/metrics`.
     pub metric_capabilities_max: usize,
 
     // Group: Cluster links and presence
@@ -436,30 +454,35 @@ pub struct Limits {
     /// The maximum total size of the messages queued or in flight to one node. If the messages exceed this size, the
     /// session between the two nodes is reset.
     pub cluster_outbox_bytes_max: usize,
-    /// The maximum amount of unacknowledged data sent to one node. This limits buffering if that node stalls.
+    /// How much data this node sends to another node before waiting for an acknowledgement. This limits how much data
+    /// is buffered if the other node stalls.
     pub cluster_window_bytes_max: usize,
     /// The maximum size of one message between nodes. By default, this limit grows when you raise a payload limit such as
     /// `task_document_bytes_max`.
     pub cluster_message_bytes_max: usize,
-    /// The maximum total size of the frames that wait to be sent to Redis. Further frames are retried later.
+    /// The maximum size of a node's send queue for Redis. If the queue is full, the node sends the data again later.
     pub cluster_redis_queue_bytes_max: usize,
-    /// The maximum number of presence entries accepted from each other node. This node ignores further entries.
+    /// The maximum number of presence entries that this node accepts from any one node. An entry records that an agent
+    /// or client is online on a topic. This node ignores further entries.
     pub presence_entries_per_peer_max: usize,
-    /// The approximate maximum size of the presence entries accepted from each other node. Further entries are ignored.
+    /// The approximate maximum size of the presence data (who is online) that this node accepts from any one node. This
+    /// node ignores further data.
     pub presence_bytes_per_peer_max: usize,
     /// The size of the log of recent presence changes. If another node has missed changes that are no longer in the
     /// log, that node receives the full presence state instead.
     pub presence_history_bytes_max: usize,
-    /// The maximum size of one presence message between nodes. A larger entry is not visible on other nodes.
+    /// The maximum size of one message in which a node tells other nodes who is online. If a client's presence data
+    /// does not fit in one message, other nodes do not show that client as online.
     pub presence_piece_bytes_max: usize,
-    /// The maximum number of messages in one response to another node's presence request. If the presence data needs
-    /// more messages, the other node sends a further request.
+    /// The maximum number of messages that this node sends in reply when another node asks who is online. If the list
+    /// needs more messages, the other node requests the rest.
     pub presence_answer_pieces_max: usize,
-    /// The maximum size of the queue of incoming presence messages. Further messages are dropped and requested again.
+    /// The maximum total size of the presence updates that this node has received from other nodes but not yet
+    /// processed. The node drops further updates, and requests them again later.
     pub presence_inbox_bytes_max: usize,
-    /// The size of the buffer for events about agents that arrive out of order from another node. An event waits in
-    /// this buffer until the presence change that preceded it arrives. If the buffer is full, further events are
-    /// dropped.
+    /// The size of the buffer that keeps notifications from other nodes in order. For example, a notification about an
+    /// agent can arrive before this node learns that the agent is online. The notification then waits in this buffer.
+    /// If the buffer is full, further notifications are dropped.
     pub presence_tells_bytes_max: usize,
 }
 

@@ -34,9 +34,9 @@ use crate::signing::{PublicKey, ServerKey};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Settings {
-    /// Whether the agent that made the latest offer can also accept it. The agreed price is the mean of both agents'
-    /// latest offers, so enabling this setting is risky for sellers. A buyer could force the price down by making a low
-    /// offer and immediately accepting it.
+    /// Whether an agent can accept its own latest offer, without waiting for the other agent. Enabling this setting is
+    /// risky for sellers, because the agreed price is the mean of both agents' latest offers. For example, if a seller
+    /// asks for 100, the buyer could offer 20 and accept immediately. The price would be 60.
     pub allow_self_accept: bool,
     /// The maximum number of offers per negotiation, including the first offer.
     pub rounds_max: usize,

@@ -33,15 +33,16 @@ text_forms! {
 pub struct AlertSettings {
     /// How often the node checks the alert conditions.
     pub every_ms: u64,
-    /// The failure rate that raises an error alert. The rate is a percentage of the tasks that completed or failed in the
-    /// last 15 minutes.
+    /// The percentage of failed tasks at which the node raises an alert with the severity `error`. The percentage is
+    /// calculated from the tasks that completed or failed in the last 15 minutes.
     pub failure_error_percent: u64,
-    /// The failure rate that raises a warning, as a percentage.
+    /// The percentage of failed tasks at which the node raises an alert with the severity `warning`.
     pub failure_warning_percent: u64,
-    /// The minimum number of ended tasks that is required for a failure rate alert.
+    /// How many tasks must have completed or failed in the last 15 minutes before the node can raise an alert about the
+    /// failure rate.
     pub failure_tasks_min: u64,
-    /// The node raises a warning if an agent has at least this many open tasks and completes no task for
-    /// `stalled_minutes`.
+    /// How many open tasks an agent must have before the node can report the agent as stalled. The node raises this
+    /// warning when the agent has completed no task for the time in `alerts.stalled_minutes`.
     pub stalled_open_min: u64,
     /// How many minutes an agent can go without completing a task before it counts as stalled.
     pub stalled_minutes: u64,
@@ -50,7 +51,8 @@ pub struct AlertSettings {
     pub no_worker_ms: u64,
     /// The maximum number of active alerts. Further alerts are not reported.
     pub conditions_max: usize,
-    /// The number of agents that each check examines. The next check continues with the following agents.
+    /// How many agents the node examines each time that it checks the alert conditions. If there are more agents, the
+    /// next check continues where the previous check stopped.
     pub agents_per_round: usize,
 }
 

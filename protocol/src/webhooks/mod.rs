@@ -223,8 +223,8 @@ pub struct WebhookSettings {
     pub retry_base_ms: u64,
     /// The maximum delay between retries.
     pub retry_max_ms: u64,
-    /// The maximum number of attempts per delivery. With the default settings, `keep_trying_ms` expires before this
-    /// number is reached.
+    /// The maximum number of times that the node tries to deliver one event. The node also gives up after
+    /// `webhooks.keep_trying_ms`. With the default settings, that time limit is reached first.
     pub attempts_max: u32,
     /// How long the node keeps retrying a delivery. The last attempt is made at the end of this period.
     pub keep_trying_ms: i64,
@@ -232,8 +232,8 @@ pub struct WebhookSettings {
     pub disable_after_ms: i64,
     /// How often the node checks for deliveries that are due.
     pub poll_ms: u64,
-    /// The maximum number of concurrent deliveries per node. The concurrent deliveries for one user, counted across the
-    /// whole cluster, are limited to a quarter of this number. Each webhook receives one delivery at a time.
+    /// The maximum number of webhook requests that one node sends at once. One user's webhooks can use at most a
+    /// quarter of this number, in total across all nodes. Each webhook receives one request at a time.
     pub in_flight_max: usize,
 }
 
