@@ -219,8 +219,8 @@ class Attempt:
             raise asyncio.CancelledError
         if node_output.get():
             raise Fatal(
-                "a graph node can write output, but cannot call other task operations: use LangGraph's "
-                "@task or interrupt() instead"
+                "a graph node can write output, but cannot call other task operations, such as task.step() or "
+                "task.ask(): use LangGraph's @task or interrupt() instead"
             )
         return self.replay.nearest_open(own.scope if own else None)
 
@@ -355,8 +355,8 @@ class Attempt:
         """For an operation that an earlier attempt or task has finished: writes its output if this stream lacks it."""
         if state_of(record).get("output_omitted") and not record["attempt"]:
             message = (
-                "task %s: step %r wrote too much output to store. This retry reuses the step's result, "
-                "but cannot stream the step's output again"
+                "task %s: step %r wrote too much output to store. This retry reuses the step's return value, "
+                "but the output that the step wrote will be missing from the retry's stream"
             )
             log.warning(message, self.task["id"], record["name"])
         if self.replay.restore_output(scope, record):
@@ -371,7 +371,8 @@ class Attempt:
     def report_left_behind(self, scope: Scope) -> None:
         if names := [repr(record["name"] or record["key"]) for record in self.replay.leave_behind(scope)]:
             advice = (
-                "If you renamed a step, set `formerly` to its former name. Otherwise the step runs again."
+                "If you renamed a step, set `formerly` to its former name. Without `formerly`, a renamed step "
+                "runs again."
             )
             message = "task %s: the replay did not reach the recorded operations %s. %s"
             log.warning(message, self.task["id"], ", ".join(names[:10]), advice)

@@ -15,8 +15,7 @@ T = TypeVar("T")
 StopReason = Literal["parked", "cancelled", "timed_out", "deadline", "shutdown", "lost"]
 """The reason why a handler is being interrupted.
 
-The value `lost` means that the worker lost the task for a reason that has no value of its own. For example, the
-worker's claim expired.
+The value "lost" covers all other cases in which the worker no longer has the task, such as an expired claim.
 """
 
 # How long an interrupted handler keeps its slot and its process for its `finally` blocks.

@@ -38,8 +38,8 @@ def refusal_of(error: MusterError, records: list[Record]) -> MusterError:
         return error
     hint = (
         (
-            " The setting limits.step_result_bytes_max limits the size of a step result. Store large data as "
-            "a file."
+            "The server setting `limits.step_result_bytes_max` is the maximum size of a step result. Store "
+            "large data as a file."
         )
         if error.code == "payload_too_large"
         else ""

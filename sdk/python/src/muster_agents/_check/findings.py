@@ -70,8 +70,8 @@ def judge(attempt: CheckAttempt, streamed: list[Part]) -> Finding:
         return _judge_error(attempt, error, unreached)
     if not _has_same_text(attempt, text_of(streamed)):
         problem = (
-            "The handler writes text that differs from the text already streamed, so clients would "
-            "receive a mix of both."
+            "The handler writes text that differs from the text already streamed. Clients would receive a mix "
+            "of the old text and the new text."
         )
         advice = f"If the text varies from run to run, write it in a step. Otherwise: {_NEW_VERSION}"
         return Finding("diverges", "output_differs", None, problem, advice)
@@ -79,8 +79,8 @@ def judge(attempt: CheckAttempt, streamed: list[Part]) -> Finding:
     if hiding:
         outer = hiding[0].path[1].operation
         problem = (
-            f"Not checked past the {_named(outer.kind, outer.label)}. That operation would have to run "
-            "again, and the check only replays recorded results."
+            f"Not checked past the {_named(outer.kind, outer.label)}. To go further, the check would have to "
+            "run that operation, but the check only replays recorded results."
         )
         return Finding("unchecked", "unfinished_step", outer.label, problem, _BY_HAND)
     return OK

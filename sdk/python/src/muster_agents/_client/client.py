@@ -165,8 +165,8 @@ class AsyncTaskHandle(Generic[Output]):
     async def send(self, text: str) -> None:
         """Sends a steering message, which is additional user input for a running task.
 
-        If the handler is waiting in `task.ask`, the text is not delivered as a steering message. The text becomes the
-        answer to the first unanswered question.
+        If the handler is waiting in `task.ask`, Muster instead uses the text as the answer to the first unanswered
+        question.
         """
         body = {"content": text, "idempotency_key": uuid.uuid4().hex}
         await self._api.request("POST", f"{self._path}/messages", body)
@@ -182,8 +182,8 @@ class AsyncTaskHandle(Generic[Output]):
     async def cancel(self, *, descendants: bool = False) -> None:
         """Cancels the task and its unfinished child tasks.
 
-        By default, a background task keeps running if the child task that started it has already completed. Pass
-        `descendants=True` to cancel those background tasks too.
+        Pass `descendants=True` to cancel every unfinished descendant. For example, suppose that a child started a
+        background task and then completed. That background task is cancelled only with `descendants=True`.
         """
         body = without_none(descendants=descendants or None, idempotency_key=uuid.uuid4().hex)
         await self._api.request("POST", f"{self._path}/cancel", body)
@@ -254,8 +254,8 @@ class AsyncConversation:
     ) -> AsyncTaskHandle:
         """Sends a message as a new turn, and returns the handle of that turn's task.
 
-        The message can be a string, an object with a `parts` list, or a value of the input type that the target
-        declares. If you omit `target`, the message goes to the same capability or agent as the previous turn.
+        The message can be a string or a dict with a `parts` list. If the target declares an input type, pass a value of
+        that type. If you omit `target`, the message goes to the same capability or agent as the previous turn.
         """
         return await self._add_turn("message", message, target, options)
 
@@ -374,8 +374,8 @@ class AsyncClient(MarketplaceClient):
     ) -> AsyncTaskHandle:
         """Submits a task and returns its handle.
 
-        The target can be a capability name, an agent, a deal, a `TaskType`, or a registered handler function whose
-        input has a declared type.
+        The target can be a capability name, an agent, a deal, or a `TaskType`. You can also pass a handler function
+        that declares its input type.
         """
         name, task_type, given, *_ = callee_of(target, options)
         if conversation is not None:
@@ -486,8 +486,8 @@ class AsyncClient(MarketplaceClient):
     async def notify(self, tags: Tags, name: str, body: Any = None, *, key: str | None = None) -> int:
         """Sends an event to this client's tasks that have the given tags, and returns the number of recipients.
 
-        A matching task receives the event if the task is unfinished. A failed task also receives the event, unless the
-        task has already been retried.
+        The event goes to unfinished tasks. Muster also stores the event for failed tasks that you have not retried yet,
+        so that a later retry can receive it.
 
         Pass an idempotency `key` to make the call safe to repeat. If a task rejects the event, the call continues
         with the remaining tasks and then raises `Conflict`.
@@ -604,8 +604,9 @@ class AsyncClient(MarketplaceClient):
             if error.code == "unauthenticated":
                 raise
             advice = (
-                "This key is not allowed to create end-user tokens. Use the key that `muster init` "
-                "creates, or the key of the agent that your app has authorised to act for its end users."
+                "This key is not allowed to create end-user tokens. Use the key that `muster init` creates. If "
+                "you set up your app manually, use the key of the agent that submits tasks for the app's end "
+                "users."
             )
             raise Unauthorized(f"{advice} The server responded: {error}", error.code) from error
 

@@ -16,7 +16,7 @@ class RuleLimits(TypedDict, total=False):
     running: int
     """The maximum number of tasks that can run at the same time. Set it to 0 to pause the matching tasks."""
     open: int
-    """The maximum number of submitted tasks that can be unfinished at the same time.
+    """The maximum number of unfinished tasks, whether they are queued, running or parked.
 
     Further submissions are rejected with `open_limit_reached`.
     """
@@ -38,17 +38,20 @@ class Rule(RuleLimits, total=False):
     per: str
     """The name of a tag, such as `org`. The limits apply separately to each value of this tag."""
     every: Duration | Literal["day", "month"]
-    """The length of the period for the limits in the `use` option."""
+    """The period over which usage is counted.
+
+    For example, `use={"tokens": 1000}, every="1h"` allows 1,000 tokens per hour.
+    """
     time_zone: str | tzinfo
     """The time zone that determines when a day or month starts, such as `Europe/Berlin`."""
     then: Literal["wait", "fail", "ask"]
-    """Turns the limits in the `use` option into a budget for each period.
+    """Specifies whether tasks wait, fail or ask for approval after reaching a limit in the `use` option.
 
-    The value specifies whether tasks wait, fail or ask for approval when that budget is spent. If you omit the `then`
-    option, the limits in the `use` option are rate limits.
+    With this option, each limit is a budget for one period, such as a day. Without this option, each limit is a rate
+    limit, which only delays tasks.
     """
     fair: bool
-    """If true, tasks are grouped by the tag in the `per` option, and the groups take turns to start tasks.
+    """If true, groups of tasks take turns to start. The `per` option specifies the tag that defines the groups.
 
     For example, if `per` is "org", organisations take turns, so a large backlog in one organisation does not block
     the others.

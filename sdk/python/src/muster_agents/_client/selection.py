@@ -56,7 +56,7 @@ class OpenQuestion(_QuestionDetails):
     task_id: str
     """The id of the task that asked the question.
 
-    The fields `capability`, `external_client`, `tags` and `created_at` also describe the task, not the question.
+    The fields `capability`, `external_client`, `tags` and `created_at` are copied from that task.
     """
     capability: str
     external_client: str | None
@@ -108,8 +108,8 @@ def fields_of(given: Mapping[str, Any], names: Container[str] = TaskFilter.__opt
         # Left out in silence, either would select more tasks than were meant.
         if name not in names or value is None:
             raise TypeError(
-                f"{name}={value!r} is not a valid task filter: check the name, and omit filters whose "
-                "value is None"
+                f"{name}={value!r} is not a valid task filter: the name must be a key of `TaskFilter`, and the "
+                "value must not be None"
             )
         fields["external_client" if name == "user" else name] = _filter_text(value)
     return fields

@@ -61,8 +61,8 @@ def _is_over(record: Record) -> bool:
 def _check_input(record: Record, asked: str, name: object) -> None:
     if record.get("digest", asked) != asked:
         raise ReplayDiverged(
-            f"the call {name!r} differs from the call that an earlier attempt made with the same id: "
-            "compute its target and input in a step, so that they stay the same in a replay"
+            f"the call {name!r} differs from the call that an earlier attempt made with the same id. A replay "
+            "must pass the same target and input, so compute those values in a step"
         )
 
 

@@ -28,8 +28,8 @@ async def _first_of(attempt: Attempt, race: Scope, branches: Mapping[str, Work])
     winners = recorded[:1]
     if not winners and (own := replay.records.get(race.key)).get("status") == "completed":
         raise ReplayDiverged(
-            f"the race {own['name']!r} no longer has the branch {own['result']!r}, which finished first "
-            "in an earlier attempt. The replay needs that branch, so add it back to task.race()"
+            f"the race {own['name']!r} no longer has the branch {own['result']!r}. That branch won the race in "
+            "an earlier attempt, so the replay needs it. Add the branch back to the arguments of task.race()"
         )
 
     def settle(name: str, winner: Scope) -> None:

@@ -40,8 +40,8 @@ class Step:
     """Distinguishes steps that have the same name.
 
     A replay must match each step to its recorded result. When steps with the same name start in a varying order, the
-    library tells them apart by their arguments. If the arguments are missing, equal or cannot be compared, give each
-    step its own id.
+    library tells them apart by their arguments. If the arguments do not identify each step, set an id, as in
+    `Step("charge", id=order_id)`.
     """
     formerly: str | None = None
     """The previous name of a renamed step. A replay reuses a result that was recorded under that name."""

@@ -14,9 +14,8 @@ def language_error(records: Iterable[Record]) -> ReplayDiverged | None:
     for record in records:
         if (language := state_of(record).get("language", LANGUAGE)) != LANGUAGE:
             return ReplayDiverged(
-                f"this task's steps were recorded in another language ({language}), so the {LANGUAGE} "
-                f"library cannot replay them. Retry the task with a {language} worker, and give the "
-                "handler that you rewrote in this language a new version, so that it does not claim "
-                "old tasks"
+                f"this task's steps were recorded in another language ({language}), so the {LANGUAGE} library "
+                f"cannot replay them. Retry the task with a {language} worker. To stop the {LANGUAGE} handler "
+                "from claiming such tasks, give that handler a new `version`"
             )
     return None

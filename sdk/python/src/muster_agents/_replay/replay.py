@@ -440,7 +440,8 @@ class Replay:
         if scope.is_replaying:
             raise ReplayDiverged(
                 f"the replay did not reach {self.records.marks.get(scope.key)}, which an earlier attempt "
-                "reached: move code whose result can change between runs into a step"
+                "reached. The handler must take the same path in every attempt. If the path depends on a value "
+                "that can change, such as the time, compute that value in a step"
             )
 
     def _namesakes(self, parent: Scope, operation: Operation) -> Namesakes:

@@ -219,8 +219,8 @@ def _read_instance(tag: str, cls: Any, form: Any) -> Any:
     if tag == "namedtuple" and hasattr(cls, "_fields") and issubclass(cls, tuple):
         return cls(*form)
     raise TypeError(
-        f"the definition of {cls.__name__} has changed: the class was of the kind '{tag}' when the "
-        "result was recorded, but is now of another kind"
+        f"the definition of {cls.__name__} has changed since the result was recorded. It is no longer the same "
+        f"kind of class (recorded kind: '{tag}'). Restore the earlier definition"
     )
 
 

@@ -64,11 +64,11 @@ def _take_timing(given: Object) -> Object:
     timing["time_zone"] = zone_name(alias if zone is None else zone)
     if isinstance(at := timing["at"], datetime):
         if at.utcoffset() is None and timing["time_zone"] is None:
-            raise _invalid("`at` is a naive datetime: add a tzinfo, or set the schedule's time_zone")
+            raise _invalid("`at` is a naive datetime: add a `tzinfo`, or set the schedule's `time_zone`")
         timing["at"] = at.isoformat()
     elif isinstance(at, date):
         if timing["time_zone"] is None:
-            raise _invalid("`at` is a date without a time zone: set the schedule's time_zone")
+            raise _invalid("`at` is a date without a time zone: set the schedule's `time_zone`")
         timing["at"] = datetime.combine(at, time.min).isoformat()
     elif isinstance(at, time | timedelta):
         raise _invalid("`at` must include a date: use `cron` for a daily time, or `after` for a delay")

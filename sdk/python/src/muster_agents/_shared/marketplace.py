@@ -30,8 +30,7 @@ class DiscoveredAgent(AgentSummary):
     capability: str
     """The capability that you searched for.
 
-    If you pass this search result as the target of a task or a negotiation, the library requests this capability by
-    default.
+    When you send a task to this agent or negotiate with it, this value is the default for the `capability` option.
     """
 
 
@@ -92,7 +91,7 @@ class Balance(TypedDict):
     """The amount that is reserved in escrow.
 
     The amount includes the money reserved for unfinished tasks that the agent submitted, and the agent's deposits in
-    payment channels. A payment channel is a prepaid series of small payments to another agent.
+    payment channels. A payment channel holds a deposit from which the agent makes many small payments.
     """
     total: str
     currency: str

@@ -102,8 +102,8 @@ class _Common(TypedDict, total=False):
     tries_max: int | None
     """The total number of tries that the task has.
 
-    A try is used up when the handler fails or the worker is lost. By default, a task has three tries, and the count is
-    reset whenever a step completes. If you set this option, the count is never reset.
+    A try is used up when the handler fails or the worker is lost. By default, a task has three tries, and gets all
+    three back whenever a step completes. If you set this option, completing a step does not restore any tries.
     """
     user_budget_max: Amounts | None
     """Lets the end user approve budget increases up to this total, as in `{"cost": "2.00"}`.
@@ -143,7 +143,7 @@ class TurnOptions(_WithFiles, total=False):
     context: Sequence[Object] | None
     """Earlier messages to import into the conversation, each in the form `{role, parts}`.
 
-    This option is allowed only in a turn that starts the conversation, or restarts it from the beginning.
+    You can pass this option only for the first turn, or together with `previous_task_id=None`.
     """
     if_busy: str | None
     """Specifies what happens if another turn has not ended yet: `queue` (the default), `interrupt` or `reject`."""
@@ -165,7 +165,7 @@ class SubmitOptions(TaskOptions, TurnOptions):
 class ScheduleOptions(_Common, total=False):
     """The timing of a schedule and the options for the tasks that it creates.
 
-    Set exactly one of `cron`, `every`, `at` and `after`.
+    Set exactly one of these options: `cron`, `every`, `at` or `after`.
     """
 
     cron: str | None
@@ -183,7 +183,7 @@ class ScheduleOptions(_Common, total=False):
     after: Duration | None
     """Runs once after this delay. Calling `schedule` again with the same name restarts the delay."""
     latest: Duration | None
-    """The longest time for which a run can be postponed.
+    """Limits how long repeated calls to `schedule` can postpone a run.
 
     Each call to `schedule` restarts the `after` delay, so frequent calls could postpone the run forever. With
     `latest="5m"`, the run becomes due at most five minutes after the first call.
@@ -208,7 +208,7 @@ class ScheduleOptions(_Common, total=False):
     every_ms: int | None
     """The same as `every`, in milliseconds.
 
-    The options `after_ms`, `latest_ms`, `late_ms` and `spread_ms` follow the same pattern.
+    Likewise, `after_ms`, `latest_ms`, `late_ms` and `spread_ms` are the millisecond forms of other options.
     """
     after_ms: int | None
     latest_ms: int | None

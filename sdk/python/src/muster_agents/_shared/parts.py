@@ -12,7 +12,7 @@ class _Common(TypedDict, total=False):
     done: bool | None
     """A part can be streamed in several fragments. This field is true on the last fragment.
 
-    Output that is written after the last fragment starts a new part.
+    Any later output belongs to a new part.
     """
     parent: str | None
     """Present if this output comes from delegated work, such as a nested AI agent.
@@ -87,8 +87,8 @@ class _FileFields(_WithOptionalId, total=False):
     file_id: str
     """The id of the stored file.
 
-    Normally, the id is part of the `url` field, as in `muster:file:<id>`. The library can replace that URL with the
-    file's content or with a signed URL. The library then sets `file_id`, so that you can still identify the file.
+    The library sets this field when it replaces the file's `muster:file:<id>` URL with the file's content or a signed
+    URL, for example in a history.
     """
     size: int
 
@@ -225,5 +225,5 @@ class FieldOfAKnownPart:
 UntypedPart = Mapping[str, FieldOfAKnownPart]
 """Lets you pass a variable of type `dict[str, Any]` to `task.part`.
 
-If you pass a dict literal instead, your type checker still checks the literal's fields against `WorkerPart`.
+Dict literals that you pass to `task.part` are still type-checked against `WorkerPart`.
 """

@@ -98,7 +98,7 @@ class SyncTask(TaskFields):
         """In a synchronous handler, the function runs in the handler's thread, so it can use thread-bound objects
         such as database connections.
 
-        A step that has a timeout runs in a separate thread, because Python cannot interrupt a thread.
+        A step that has a timeout runs in a separate thread, so that the handler can continue when the timeout expires.
         """
         if isinstance(name, Step) and name.timeout is not None:
             return block_on(self._loop, self._task.step(name, function, *args, **kwargs))

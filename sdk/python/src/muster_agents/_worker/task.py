@@ -223,9 +223,8 @@ class Task(TaskFields):
     ) -> bool:
         """Asks a person for approval, and returns True if the person approves.
 
-        If the approval is for a tool call that you have already written to the stream, pass the tool call's id as
-        `call`. If you omit `call`, this method writes a new `tool_call` part to the stream, and attaches the approval
-        to that part.
+        Every approval refers to a `tool_call` part in the task's stream. By default, this method writes that part for
+        you. If you have already written the part, pass its id as the `call` argument.
 
         The question expires after `timeout`, which is 7 days by default. The method then returns `default`. If you
         did not pass `default`, the task fails.
@@ -396,15 +395,15 @@ class Task(TaskFields):
         The `instruction` argument is that message, such as "Tell the user that the report is ready". The end user
         sees only the answer.
 
-        By default, the turn is added to this task's conversation. In a child task, this means the conversation of the
-        top-level task. Pass `conversation` to choose a different conversation.
+        By default, the turn is added to this task's conversation. A child task uses the conversation of its top-level
+        task. Pass `conversation` to choose a different conversation.
         """
         await background.post(self._attempt, instruction, target, conversation, options)
 
     async def set_title(self, title: str) -> None:
         """Sets the title of this task's conversation.
 
-        In a child task, this means the conversation of the top-level task.
+        If you call this method in a child task, it renames the conversation of the top-level task.
 
         Surrounding whitespace is removed, and the title is truncated to 200 characters.
         """
@@ -535,7 +534,7 @@ class Task(TaskFields):
         Each channel belongs to an app. Before you publish, give the worker's agent access to that app with the
         command `muster app bind`.
 
-        If the channel does not store history, a worker crash can cause the data to be published twice.
+        After a worker crash, the data may be published twice, unless the channel stores its message history.
         """
         await messaging.publish(self._attempt, channel, data)
 
@@ -547,7 +546,7 @@ class Task(TaskFields):
         Raises `NoDeal` if no agreement is reached.
 
         The negotiation starts at `offer`, and the agreed price never exceeds `limit`. By default, `limit` equals
-        `offer`. To hire the agent, pass the deal to `call`.
+        `offer`. To hire the agent, pass the deal to `task.call`.
 
         ```python
         @worker.task("hire-writer")
@@ -575,8 +574,8 @@ class Task(TaskFields):
         """Transfers the amount from the task's client to the worker's agent. A replay does not charge again.
 
         The client sets the maximum total with the `up_to` option. Raises `InvalidRequest` if the charge would exceed
-        that maximum. If the amount can vary between runs, compute it in a step before you charge it. If the client and
-        the worker are the same agent, no money is transferred.
+        that maximum. If a replay could compute a different amount, compute the amount in a step. If the client and the
+        worker are the same agent, no money is transferred.
 
         ```python
         @worker.task("count-words")
@@ -608,7 +607,10 @@ async def run_step(
     """`run` decides in which thread the function is called."""
     step = name if isinstance(name, Step) else Step(name)
     if not callable(function):
-        raise Fatal(f"step {step.name!r} needs a function and its arguments, not the result of calling it")
+        raise Fatal(
+            f"step {step.name!r} needs a function and its arguments, not the result of calling it: write "
+            "`task.step(name, fetch, url)` instead of `task.step(name, fetch(url))`"
+        )
     # This also takes over the arguments of a function that is a partial itself.
     call = functools.partial(function, *args, **kwargs)
     digest = digest_of_arguments(call.args, call.keywords)
@@ -632,7 +634,7 @@ def _checked_part(given: object) -> WorkerPart:
     part = checked_json("a part", given)
     if not isinstance(part, dict) or not isinstance(part.get("type"), str) or part["type"] == "step":
         raise Fatal(
-            "a part must be a dict with a `type` key whose value is not 'step', which is reserved for "
+            "a part must be a dict with a `type` key. The type must not be 'step', which is reserved for "
             "task.step()"
         )
     if part["type"] in ("text", "reasoning"):

@@ -56,7 +56,7 @@ class TaskFields:
         self.price: str | None = attempt.task.get("price")
         """The price that the client pays when the task completes, as a decimal string."""
         self.up_to: str | None = attempt.task.get("up_to")
-        """The maximum total that this task can `charge`, as a decimal string.
+        """The maximum total that the handler can charge with `task.charge`, as a decimal string.
 
         If this task retries a failed task, earlier charges are subtracted. For example, if the limit was 5 and the
         failed task charged 2, the retry can charge 3.
@@ -77,7 +77,8 @@ class TaskFields:
         self.outcome: TaskOutcome | None = outcome_of(attempt)
         """In a cleanup task, this field describes how the original task ended.
 
-        The original task is the task that called `defer`. The field has its status, and its result or error.
+        The original task is the task that called `defer`. The field contains that task's status, and its result or
+        error.
         """
 
     @functools.cached_property
@@ -100,7 +101,7 @@ class TaskFields:
     def stop_reason(self) -> StopReason | None:
         """The reason why the handler is being interrupted, or None if it is not.
 
-        The value is set before `finally` blocks run.
+        You can read this value in the handler's `finally` blocks.
         """
         return self._attempt.stop.reason
 

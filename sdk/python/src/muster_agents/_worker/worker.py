@@ -65,12 +65,12 @@ def _checked_limits(
 ) -> tuple[int, int | None, list[int], int | None]:
     """Returns them as a `Registration` has them."""
     if not isinstance(slots, int) or slots < 1:
-        raise ValueError("slots must be a positive integer")
+        raise ValueError("`slots` must be a positive integer")
     if not all(isinstance(number, int) and number >= 0 for number in (version or 0, *continues)):
         raise ValueError("`version` and the items of `continues` must be non-negative integers")
     timeout_ms = None if timeout is None else milliseconds(timeout)
     if timeout_ms == 0:
-        raise ValueError("timeout must be positive")
+        raise ValueError("`timeout` must be positive")
     return slots, version, list(continues), timeout_ms
 
 
@@ -79,7 +79,7 @@ def _checked_sticky_ms(sticky: bool | Duration) -> int | None:
         return None
     ms = _STICKY_MS if sticky is True else milliseconds(sticky)
     if not 0 < ms <= _STICKY_MS_MAX:
-        raise ValueError("sticky must be True, or a positive duration of at most an hour")
+        raise ValueError("`sticky` must be True, or a positive duration of at most an hour")
     return ms
 
 
@@ -177,9 +177,10 @@ class Worker:
         parameter, that parameter receives the validated input. To declare the input and output types, pass a
         `TaskType` or add type annotations to the handler.
 
-        When a task records its first step, Muster stores the handler's `version` with the task. A handler with a
-        different version can continue the task only if that handler's `continues` option lists the stored version. For
-        example, a handler with `version=2, continues=[1]` also continues tasks that started on version 1.
+        When a task records its first step, Muster stores the handler's `version` with the task. By default, only a
+        handler with that version can continue the task. To accept tasks of other versions, list those versions in
+        `continues`. For example, a handler with `version=2, continues=[1]` also continues tasks that started on version
+        1.
 
         An attempt that takes longer than `timeout` fails with `TimedOut` and counts as a failed try.
 
@@ -189,10 +190,10 @@ class Worker:
         Another agent can propose work to the worker's agent by sending a message of type `task_handoff`. With
         `handoffs=True`, the worker accepts the proposed work automatically, and runs this handler for it.
 
-        Set `sticky` if the handler relies on local data, such as files. A parked task then resumes on the same
-        worker, and a conversation's next turn also goes to that worker. If the worker is connected but busy, the task
-        waits up to 30 seconds before another worker can claim it. To change the waiting time, set `sticky` to a
-        duration. `task.moved` is true if the task runs on a different worker.
+        Set `sticky` if the handler relies on local data, such as files. A parked task then resumes on the same worker,
+        and a conversation's next turn also goes to that worker. If that worker is busy, the task waits up to 30 seconds
+        for it. After that time, any worker can claim the task. To change the waiting time, set `sticky` to a duration.
+        `task.moved` is true if the task runs on a different worker.
 
         ```python
         @worker.task("shout", slots=5)
@@ -283,7 +284,7 @@ class Worker:
         return register
 
     def middleware(self, function: M) -> M:
-        """Registers an `async def function(call, next)` that wraps every run of a handler and every try of a step.
+        """Registers an `async def function(call, next)` that is called around each run of a handler or a step.
 
         The function must await `next()`. The first middleware that you register is the outermost. During a replay,
         middleware is not called for steps that have already finished.

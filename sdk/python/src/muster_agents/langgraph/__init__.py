@@ -47,12 +47,13 @@ async def run(
     """Runs a graph durably, and returns the same value as `graph.ainvoke`.
 
     By default, the graph receives the new messages of the conversation as `messages`. Muster replaces the graph's
-    checkpointer, and saves the graph state for the next turn. The `memory` option sets the name under which this data
-    is saved.
+    checkpointer, and saves the graph state for the next turn. To keep separate data for several agents in one
+    conversation, pass a different `memory` name for each.
 
-    With `stream=False`, text is written only after the graph has finished. With `approvals=False`, requests from
-    `HumanInTheLoopMiddleware` become ordinary questions instead of approvals. `cost` is a function that returns the
-    cost of a model request. Other `options`, such as `context`, are passed to `astream`.
+    With `stream=False`, text is written only after the graph has finished. By default, each request from LangChain's
+    `HumanInTheLoopMiddleware` becomes a yes-or-no approval. Pass `approvals=False` to ask an ordinary question instead.
+    `cost` is a function that returns the cost of a model request. Other `options`, such as `context`, are passed to
+    `astream`.
     """
     config = config or {}
     _refuse_unsupported(graph, input, config, options)
@@ -103,12 +104,15 @@ def _refuse_unsupported(graph: Graph, input: Any, config: RunnableConfig, option
     if not isinstance(graph, Pregel):
         raise Fatal(f"run() needs a compiled graph or an entrypoint, not a {type(graph).__name__}")
     if names := [name for name in _OWN_OPTIONS if name in options]:
-        raise Fatal(f"run() does not accept {names[0]}, because it streams the graph itself")
+        raise Fatal(
+            f"run() does not accept {names[0]}, because run() controls how the graph is streamed: remove that "
+            "option"
+        )
     if options.get("steering"):
         raise Fatal(
-            "run() has no `steering` option for graphs. Add the node muster_agents.langgraph.steering "
-            "before the node that calls the model, or pass the middleware before_model(steering) to "
-            "create_agent"
+            "run() has no `steering` option for graphs. To receive steering messages, add the node "
+            "`muster_agents.langgraph.steering` before the node that calls the model. If you use "
+            "`create_agent`, pass `before_model(steering)` as middleware instead"
         )
     if names := [name for name in _TIME_TRAVEL if _configurable(graph, config).get(name)]:
         raise Fatal(

@@ -133,8 +133,8 @@ class Invocation:
     def _replay(self, record: StepResult) -> None:
         if "run" in record and record.get("after") != self._run.memory.upto:
             raise ReplayDiverged(
-                "an earlier attempt started the graph from a different state: if you changed the graph's "
-                "name or the `memory` option since that attempt, undo the change"
+                "the graph cannot be replayed, because an earlier attempt started the graph from a different "
+                "state. If you have changed the graph's name or the `memory` option, undo the change"
             )
         self._has_replayed = True
         self._run.saver.load(record)

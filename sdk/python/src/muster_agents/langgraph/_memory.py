@@ -54,8 +54,8 @@ class Memory:
             name = None if own in self._taken or _has_answers(input) else own
         elif name in self._taken:
             raise Fatal(
-                f"two runs in one turn cannot both have memory={name!r}: use a different `memory` name "
-                "for each run"
+                f"two calls to run() in one turn cannot both have memory={name!r}, because they would overwrite "
+                "each other's saved state. Pass a different `memory` name to each call"
             )
         self._name: str | None = name
         if name is not None:

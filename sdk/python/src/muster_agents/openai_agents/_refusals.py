@@ -34,17 +34,20 @@ def reachable(first: Agent[Any], *, through_tools: bool = False) -> list[Agent[A
 def refuse_options(options: Object, config: RunConfig, has_input: bool) -> None:
     if options.get("session") is not None:
         raise Fatal(
-            "the option session is not supported, because a replay would add the same messages to the "
+            "the option `session` is not supported, because a replay would add the same messages to the "
             "session twice. Remove the option: Muster stores the conversation for you"
         )
     for name in STORE_OPTIONS:
         if options.get(name) is not None and not has_input:
             raise Fatal(
-                f"{name} would send the conversation to the model twice: use auto_previous_response_id "
-                "instead"
+                f"the option `{name}` would send the conversation to the model twice, because Muster already "
+                "passes the history as input: use `auto_previous_response_id` instead"
             )
     if config.sandbox is not None:
-        raise Fatal("run_config.sandbox is not supported, since a replay would get an empty workspace")
+        raise Fatal(
+            "`run_config.sandbox` is not supported, because a replay cannot restore the files in the sandbox: "
+            "remove that option"
+        )
 
 
 def refuse_agents(first: Agent[Any]) -> None:

@@ -131,9 +131,9 @@ class Steps:
         for _, path, value in changes:
             if not is_recordable([path, value]):
                 raise Fatal(
-                    f"step {name!r} stored a value in the context's {_dotted(path)} that a replay cannot "
-                    "restore. Store serializable data, or prefix the attribute name with an underscore to "
-                    "exclude it"
+                    f"step {name!r} stored a value in the context's {_dotted(path)}, but the value cannot be "
+                    "serialized for a replay. Store serializable data instead. If a replay does not need the "
+                    "value, start the attribute's name with an underscore"
                 )
         return changes
 

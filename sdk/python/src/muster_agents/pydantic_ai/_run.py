@@ -134,15 +134,18 @@ def _refusals(
         yield reason
     if isinstance(capability, HandleDeferredToolCalls) and capability._takes_token(capability.handler):
         yield (
-            "its handler takes a token for resolving deferred tool calls later, but Muster cannot replay "
-            "results that are delivered with that token. Remove the handler's token parameter, and use "
-            "`task.approve` or `task.ask`"
+            "its handler takes a token parameter, which Pydantic AI provides for delivering tool results "
+            "later. Muster cannot replay such results. Remove the handler's token parameter, and wait with "
+            "`task.approve` or `task.ask` instead"
         )
     if operations and not capability.id:
-        yield "it needs an `id`, which Muster uses to name the steps of its durable operations"
+        yield (
+            "it needs an `id`. Set an `id` on this Pydantic AI capability, so that Muster can record its "
+            "operations as named steps"
+        )
     for name, operation in operations.items():
         if operation.model_request_hook:
             yield (
-                f"its durable operation {name!r} takes a `ModelRequestContext`: Muster cannot record such "
-                "an operation, so change the operation to take plain data"
+                f"its durable operation {name!r} takes a `ModelRequestContext` argument, which Muster cannot "
+                "record for a replay. Change the operation to take plain data"
             )

@@ -164,7 +164,7 @@ class TestServer:
         return agent
 
     def fund(self, amount: Amount) -> None:
-        """Adds the amount to two balances: the default worker agent's and the test client's.
+        """Adds the amount to the balance of the default worker agent, and also to the balance of the test client.
 
         The worker agent needs money if your handlers submit child tasks that have a price.
         """
@@ -311,8 +311,8 @@ class TestServer:
                 changes := self._changes_since(ledger, run := self._controls.describe_run())
             ) != expected_changes:
                 raise AssertionError(
-                    f"{run}, money moved differently than in the run without a crash: the balance changes "
-                    f"{expected_changes} became {changes}"
+                    f"{run}, money moved differently than in the run without a crash. Expected balance changes: "
+                    f"{expected_changes}. Actual balance changes: {changes}"
                 )
             if not self._controls.crashed_at:
                 break
