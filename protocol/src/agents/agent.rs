@@ -274,7 +274,7 @@ pub fn check_capabilities(capabilities: &[String], limits: &Limits) -> Result<()
         return Err(limit!(limits, capability_chars_max).missed_by(
             ErrorCode::InvalidPayload,
             "capabilities",
-            "printable characters in a name",
+            "printable characters in each name",
         ));
     }
     let distinct: std::collections::BTreeSet<_> = capabilities.iter().collect();
@@ -318,7 +318,10 @@ fn read_metadata(metadata: &Json, limits: &Limits) -> Result<Fields, Refusal> {
         ));
     }
     if has_poisoned_key(metadata) {
-        return Err(refuse("has a key that is not allowed".into()));
+        return Err(refuse(
+            "has a key that is not allowed. Remove any key named `__proto__`, `constructor` or `prototype`"
+                .into(),
+        ));
     }
     metadata.parse().map_err(|_| refuse("must be an object".into()))
 }
@@ -334,7 +337,7 @@ pub const PROTECTED_KEYS: [&str; 8] =
 pub fn merge_metadata(old: &Json, new: &Json, limits: &Limits) -> Result<Json, Refusal> {
     let new = read_metadata(new, limits)?;
     if let Some(key) = new.keys().find(|key| PROTECTED_KEYS.contains(&key.as_str())) {
-        let message = format!("{key} cannot be set here");
+        let message = format!("the key `{key}` is reserved, and cannot be set in an agent's metadata");
         return Err(Refusal::field(ErrorCode::InvalidPayload, "metadata", message));
     }
     let mut merged = old.parse::<Fields>().unwrap_or_default();

@@ -87,7 +87,7 @@ impl Audience {
             return match word.trim().to_ascii_lowercase().as_str() {
                 EVERYBODY => Ok(Self::Everybody),
                 OWNER => Ok(Self::Owner),
-                _ => refuse(format!("must be \"{EVERYBODY}\", \"{OWNER}\" or a list of agents' ids")),
+                _ => refuse(format!("must be \"{EVERYBODY}\", \"{OWNER}\" or a list of agent ids")),
             };
         }
         match said.parse::<Vec<AgentId>>() {
@@ -99,7 +99,7 @@ impl Audience {
                 agents.dedup();
                 Ok(Self::Listed(agents))
             }
-            Err(_) => refuse(format!("must be \"{EVERYBODY}\", \"{OWNER}\" or a list of agents' ids")),
+            Err(_) => refuse(format!("must be \"{EVERYBODY}\", \"{OWNER}\" or a list of agent ids")),
         }
     }
 

@@ -266,7 +266,8 @@ impl View {
             "\"none\"" => Ok(Self::Nobody),
             object if object.starts_with('{') => read_object(object).map(Self::Some),
             _ => {
-                let message = "must be \"full\", \"none\", or an object of conditions";
+                let message =
+                    "must be \"full\", \"none\", or an object with filters that select the agents to watch";
                 Err(Refusal::field(ErrorCode::InvalidPayload, "presence", message))
             }
         }

@@ -73,19 +73,19 @@ impl Handlers {
                 return Err(limit.missed_by(
                     ErrorCode::InvalidPayload,
                     FIELD,
-                    "printable characters in a name",
+                    "printable characters in each name",
                 ));
             }
             if name == "on:task_handoff" {
                 return invalid(
-                    "cannot include on:task_handoff. Set `handoffs` on a capability instead, to control \
-                    whether other agents can hand over tasks of that capability",
+                    "cannot include `on:task_handoff`. To accept tasks that other agents hand over, \
+                     set the `handoffs` option on the handler of the tasks' capability",
                 );
             }
             if name.starts_with(PREFIX) && !is_default(terms) {
                 return invalid(
-                    "`price` and `handoffs` can be set only on the handler of a capability, not on a \
-                    handler whose name starts with `on:`",
+                    "a handler whose name starts with `on:` cannot set `price` or `handoffs`. Set \
+                     these options on the handler of a capability",
                 );
             }
             handlers.insert(

@@ -33,7 +33,9 @@ pub fn read_changes(
     for schema in changes.values().flatten() {
         check_document(schema, FIELD, limit!(limits, input_schema_bytes_max))?;
         if !schema.as_bytes().starts_with(b"{") {
-            return Err(invalid("must have an object or null for each capability"));
+            return Err(invalid(
+                "must map each capability to a JSON Schema object, or to null to remove the schema",
+            ));
         }
     }
     Ok(changes.iter().map(|(capability, schema)| (normalized(capability), schema.clone())).collect())

@@ -5,7 +5,7 @@ use jiff::{Span, SpanRelativeTo};
 /// Why a text is not a duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidDuration {
-    #[error("M is ambiguous: write m for minutes, or give months in days, such as 30d")]
+    #[error("the unit M is ambiguous: write m for minutes. For months, use a number of days, such as 30d")]
     MinutesOrMonths,
     #[error("the last number is ambiguous without a unit: add a unit to each number, such as 1h30m")]
     MissingUnit,

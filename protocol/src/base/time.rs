@@ -116,7 +116,7 @@ fn civil_from_days(days: i64) -> (i64, i64, i64) {
 
 /// The text is not an ISO-8601 time with an offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not an ISO-8601 time with an offset")]
+#[error("not an ISO-8601 time with an offset, such as 2026-01-31T12:00:00Z")]
 pub struct InvalidTimestamp;
 
 impl fmt::Display for Timestamp {

@@ -42,8 +42,10 @@ pub fn parse(name: &str) -> Result<TimeZone, Refusal> {
     let mut message =
         format!("must be a full time zone name, such as {example}, not an abbreviation or an offset");
     if let Some(zone) = fixed_zone(&typed) {
-        message =
-            format!("{message}. For this offset all year, use {zone} (the sign is reversed in these names)");
+        message = format!(
+            "{message}. For a fixed offset without daylight saving time, use {zone} (Etc/GMT names \
+                reverse the sign of the offset)"
+        );
     }
     Err(Refusal::field(ErrorCode::InvalidPayload, "time_zone", message))
 }

@@ -216,7 +216,7 @@ pub fn version_after_restore(now: Timestamp) -> u64 {
 
 #[must_use]
 pub fn no_such_turn(field: &'static str) -> Refusal {
-    Refusal::field(ErrorCode::InvalidPayload, field, "must be a turn of this conversation")
+    Refusal::field(ErrorCode::InvalidPayload, field, "must be the id of a turn of this conversation")
 }
 
 fn title_of(text: &str) -> String {
@@ -302,8 +302,8 @@ impl Conversation {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "context",
-                "is allowed only for a turn that has no previous turn. This turn continues an existing \
-                 history, so omit the `context` field",
+                "is allowed only for a turn that starts a new history. This turn follows an earlier \
+                 turn, so omit the `context` field",
             ));
         }
         self.check_length(limits)?;
@@ -320,8 +320,8 @@ impl Conversation {
             }
             IfBusy::Wait if turn.cannot_be_resent && instructions >= OPEN_INSTRUCTIONS_MAX => {
                 let message = format!(
-                    "{OPEN_INSTRUCTIONS_MAX} turns sent with `instruction` are already waiting in this \
-                        conversation. Retry after one has ended"
+                    "this conversation has reached its limit of {OPEN_INSTRUCTIONS_MAX} waiting turns \
+                     that use the `instruction` field. Retry after one of those turns has ended"
                 );
                 Err(Refusal::saying(ErrorCode::LimitReached, message))
             }

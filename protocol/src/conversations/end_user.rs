@@ -92,7 +92,9 @@ impl IdentityProvider {
         let given = self.tags.iter().flatten().filter_map(|(name, path)| {
             let claim = claim_at(claims, path).filter(|claim| claim.as_str() != "null")?;
             let value = tags::text_of(&claim).ok_or_else(|| {
-                format!("the JWT claim {path} cannot be used as a tag, because its value is not text")
+                format!(
+                    "the JWT claim {path} cannot be used as a tag, because its value is an object or an array"
+                )
             });
             Some(value.map(|value| (name.clone(), value)))
         });

@@ -278,7 +278,8 @@ impl TurnRequest {
             let field = if self.previous_task_id.is_some() { "previous_task_id" } else { "if_busy" };
             return Err(invalid(
                 field,
-                "cannot be used to replace or interrupt other turns when the request sets the `instruction` field",
+                "cannot have this value together with the `instruction` field. Only a turn sent with \
+                 `message` can replace or interrupt other turns",
             ));
         }
         Ok(self.instruction.as_ref())

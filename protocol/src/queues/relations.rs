@@ -84,7 +84,7 @@ fn check_source(jobs: &Jobs, turn: &NewTurn, conversation_exists: bool) -> Resul
     if turn.poster.is_some_and(|poster| !jobs.get(&poster).is_some_and(is_open)) {
         return Err(Refusal::saying(
             ErrorCode::TaskNotActive,
-            "the task cannot add a turn to a conversation, because the task has ended",
+            "the task has ended or is being cancelled, so it can no longer add a turn to a conversation",
         ));
     }
     if !conversation_exists && turn.job.task().is_some_and(Task::is_retry) {
@@ -221,7 +221,8 @@ impl Relations {
                 Refusal::field(
                     ErrorCode::IdempotencyMismatch,
                     "key",
-                    "is already in use for a turn with a different message",
+                    "is already in use for a turn with a different message. Use a new key for each \
+                     new message",
                 )
             };
             let is_same = first.message_fingerprint == turn.message_fingerprint;

@@ -59,15 +59,15 @@ impl Ready {
     pub fn read(&self, limits: &Limits) -> Result<(usize, WorkFilter), Refusal> {
         within("slots", Some(self.slots), 0..=SLOTS_MAX as i64)?;
         if self.holding.as_ref().is_some_and(|holding| holding.len() > HOLDING_MAX) {
-            return Err(misfit(
-                "holding",
-                format!("this list of the worker's current tasks must have at most {HOLDING_MAX} claims"),
-            ));
+            return Err(misfit("holding", format!("must list at most {HOLDING_MAX} claimed tasks")));
         }
         within("silence_ms", self.silence_ms, 1_000..=HOUR_MS)?;
         let sticky_ms = within("sticky_ms", self.sticky_ms, 1..=HOUR_MS)?;
         if sticky_ms.is_some() && self.name.is_none() {
-            return Err(misfit("name", "is required with sticky_ms. Set `name` to identify this worker"));
+            return Err(misfit(
+                "name",
+                "is required when `sticky_ms` is set. Set `name` to identify this worker",
+            ));
         }
         let filter = filter(
             self.capabilities.clone(),
@@ -260,7 +260,7 @@ impl Release {
         if self.unanswered.as_ref().is_some_and(|ids| ids.len() > limits.questions_per_task_max()) {
             return Err(misfit(
                 "unanswered",
-                format!("this list must have at most {} question ids", limits.questions_per_task_max()),
+                format!("must have at most {} question ids", limits.questions_per_task_max()),
             ));
         }
         let events = self.events.unwrap_or_default();

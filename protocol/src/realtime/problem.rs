@@ -35,7 +35,7 @@ macro_rules! problems {
 
 problems! {
     MalformedMessage = "malformed_message", 400, "The frame is malformed. Send a JSON object with a `type`. If you include `requestId`, use a string of 1 to 128 characters.";
-    UnknownType = "unknown_type", 400, "The frame's type is unknown. Use subscribe, unsubscribe, publish, send, ping, done, release, renew, intervention or intervention_reply.";
+    UnknownType = "unknown_type", 400, "The frame's type is unknown. Use `subscribe`, `unsubscribe`, `publish`, `send`, `ping`, `done`, `release`, `renew`, `intervention` or `intervention_reply`.";
     InvalidChannel = "invalid_channel", 400, "The channel name is invalid. Use 1 to 256 characters, without control characters.";
     InvalidPeerId = "invalid_peer_id", 400, "The peer id is invalid. Use 1 to 128 bytes of printable characters.";
     ChannelNotAuthorized = "channel_not_authorized", 403, "The token or key does not allow this channel. Use a credential whose channel patterns include it.";
@@ -46,17 +46,17 @@ problems! {
     DataTooLarge = "data_too_large", 413, "The data is larger than 65536 bytes. Split it into smaller messages.";
     ActionNotPermitted = "action_not_permitted", 403, "The token or key does not allow this action. Use a credential that has the required permission.";
     OverMessageQuota = "over_message_quota", 429, "The app has used up its monthly message quota. Raise the quota, or wait until next month.";
-    NotEnabled = "not_enabled", 409, "This feature is disabled in the channel's namespace. Enable it with `PUT /api/v1/apps/<id>/namespaces/<prefix>`.";
+    NotEnabled = "not_enabled", 409, "This feature is disabled for the channel's namespace (the channels whose names share a prefix). Enable it with `PUT /api/v1/apps/<id>/namespaces/<prefix>`.";
     QuotaExceeded = "quota_exceeded", 409, "The app's owner has reached the storage quota (limits.stored_bytes_per_owner_max). Delete data, or ask the operator to raise the quota.";
-    HistoryFull = "history_full", 429, "The app has reached its limit of channels with history. Reuse a channel, or wait for idle channels to expire.";
+    HistoryFull = "history_full", 429, "The app has reached its limit on the number of channels that store message history. Reuse a channel, or wait for idle channels to expire.";
     PeerReserved = "peer_reserved", 403, "This peer id is reserved for an agent. Connect with that agent's key, or choose another id.";
     NoQuestion = "not_found", 404, "The question does not exist, or was sent to another peer. Check the question's id.";
     AlreadyAnswered = "already_answered", 409, "The question already has a different answer, was cancelled, or has expired. Do not retry the answer.";
     NoSuchOption = "invalid_answer", 400, "The answer is not valid for this question. Send one of the question's options.";
     TooManyQuestions = "too_many_interventions", 429, "The app has reached its limit of open questions. Answer or cancel some questions first.";
-    ClaimLost = "claim_lost", 409, "The message was already processed, or was returned to the consumer group's queue. Stop processing this delivery.";
-    QueueFull = "queue_full", 429, "The app's group queues are full. Retry after consumers have processed some messages.";
-    TooManyGroups = "too_many_groups", 429, "Too many consumer groups use `slots`. The limit is 32 per channel, or 10,000 per app. Reuse a group, or wait for one to expire. A group expires a day after its last member leaves.";
+    ClaimLost = "claim_lost", 409, "This message is no longer assigned to you: it was already processed, or was queued for delivery again. Stop processing the message.";
+    QueueFull = "queue_full", 429, "Too many messages are waiting for the app's subscriber groups. Retry after the subscribers have processed some messages.";
+    TooManyGroups = "too_many_groups", 429, "Muster cannot create a message queue for another subscriber group. A channel can have 32 groups with queues, and an app can have 10,000. Join an existing group, or wait for one to expire. A group expires a day after its last member leaves.";
     BackendError = "backend_error", 503, "The server's store is unavailable. Retry later.";
     InternalError = "internal_error", 500, "An internal server error occurred. Retry later.";
     InvalidRequest = "invalid_request", 400, "A field is missing, has the wrong type, or is out of range. Correct the field, and send the request again.";

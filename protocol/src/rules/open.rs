@@ -101,8 +101,14 @@ impl OpenCounts {
             let freed = replaced.iter().flat_map(|old| limits_of(rules, old));
             let freed: i64 = freed.map(|old| i64::from(old.allowance == allowance)).sum();
             if stored + self.changes.get(&allowance).unwrap_or(&0) - freed >= i64::from(max) {
-                let advice = if max == 0 { "" } else { ". Submit it again when one of them has ended" };
-                let message = format!("the rule \"{rule}\" limits open tasks like this one to {max}{advice}");
+                let advice = if max == 0 {
+                    ""
+                } else {
+                    ". Submit it again when another task under this rule has ended"
+                };
+                let message = format!(
+                    "the rule \"{rule}\" limits open tasks to {max}, so this task was not created{advice}"
+                );
                 return Err(Refusal::saying(ErrorCode::OpenLimitReached, message)
                     .with("rule", rule)
                     .with("open", &max));

@@ -123,12 +123,16 @@ impl Rule {
             None if self.is_fair() => {
                 return Err(invalid(
                     "fair",
-                    "needs `per`. For example, set `fair` together with `per: \"org\"` to share workers \
-                     fairly between the values of the `org` tag",
+                    "needs `per`, the field that specifies which tag to group tasks by. For example, \
+                     add `per: \"org\"` to share workers fairly between organisations",
                 ));
             }
             None if self.exceptions.is_some() => {
-                return Err(invalid("exceptions", "this field is allowed only when `per` is set"));
+                return Err(invalid(
+                    "exceptions",
+                    "is allowed only when the `per` field is set, because each exception applies to one \
+                    value of the tag in `per`",
+                ));
             }
             None => {}
         }
@@ -205,14 +209,15 @@ impl Rule {
         if matches!(self.then, Some(Then::Fail | Then::Ask)) && meters.contains(TASKS) {
             return Err(invalid(
                 "then",
-                "this field must be \"wait\" if the rule's `use` field sets a limit for `tasks`",
+                "must be \"wait\" in a rule that limits how many tasks can start, such as a rule with \
+                 `use: {\"tasks\": 60}`",
             ));
         }
         if self.then == Some(Then::Ask) && self.every_ms.is_some() {
             return Err(invalid(
                 "then",
-                "this field can be \"ask\" only if `every` is \"day\" or \"month\", because an approval \
-                 raises the limit for one day or month",
+                "cannot be \"ask\" in a rule with `every_ms`. An approval raises the limit for the \
+                 current day or month, so set the `every` field to \"day\" or \"month\" instead",
             ));
         }
         match (meters.len(), self.every_ms, self.every) {
@@ -222,20 +227,24 @@ impl Rule {
                 Ok(())
             }
             (0, None, None) => Err(Refusal::invalid(
-                "a rule must set `running`, `open`, `use` or `fair`. A rule that sets `then` must also set `use`",
+                "a rule must set at least one of the fields `running`, `open`, `use` and `fair`. The \
+                 `then` field is allowed only together with the `use` field",
             )),
-            (0, ..) => {
-                Err(invalid("use", "this field is missing. Set `use` to a limit such as {\"tasks\": 60}"))
-            }
+            (0, ..) => Err(invalid(
+                "use",
+                "is missing. Set the `use` field to the limit for each period, such as {\"tasks\": 60}",
+            )),
             (METERS_MAX.., ..) => Err(invalid(
                 "use",
-                "the rule has too many meters (measured quantities, such as cost). Remove some from `use` or `exceptions`",
+                "the rule has too many meters (measured quantities, such as cost). Remove some meters \
+                 from the `use` or `exceptions` field",
             )),
             (_, Some(ms), None) if EVERY_MS.contains(&ms) => Ok(()),
             (_, None, Some(_)) => Ok(()),
             _ => Err(invalid(
                 "every_ms",
-                "must be between 100 milliseconds and 31 days. A rule with `use` must set exactly one of `every_ms` and `every`",
+                "must be between 100 milliseconds and 31 days. A usage limit needs a period, so set \
+                 either the `every_ms` field or the `every` field, but not both",
             )),
         }
     }

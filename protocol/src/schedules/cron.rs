@@ -71,12 +71,13 @@ impl Cron {
         }
         let typed = expression.trim().to_lowercase().replace(['–', '—'], "-").replace(", ", ",");
         if typed.contains("tz=") {
-            return Err(invalid("must not include a time zone. Set time_zone instead"));
+            return Err(invalid("must not include a time zone. Set `time_zone` instead"));
         }
         let nickname = NICKNAMES.iter().find(|(name, _)| *name == typed);
         if nickname.is_none() && typed.starts_with('@') {
             return Err(invalid(
-                "the supported shortcuts are @hourly, @daily, @weekly, @monthly and @yearly. For an interval, use every_ms",
+                "the supported shortcuts are @hourly, @daily, @weekly, @monthly and @yearly. For an \
+                 interval, use `every_ms`",
             ));
         }
         let typed = nickname.map_or(typed.as_str(), |(_, fields)| fields);
@@ -97,7 +98,7 @@ impl Cron {
             alone[place] = &fields[place];
             if parse(&alone.join(" ")).is_none() {
                 return Err(invalid(format!(
-                    "{rule}. Lists, ascending ranges and steps are also allowed{note}"
+                    "{rule}. Lists (1,3), ascending ranges (1-5) and steps (*/2) are also allowed{note}"
                 )));
             }
         }
@@ -110,8 +111,8 @@ impl Cron {
             let mut steps = field.split(',').filter_map(|item| item.split_once('/')?.1.parse::<u32>().ok());
             if let Some(step) = steps.find(|step| *step > size) {
                 return Err(invalid(format!(
-                    "the step /{step} is ambiguous, because that cron field starts over after {size} \
-                     values; for an interval, use every_ms"
+                    "the step /{step} is ambiguous, because its cron field has only {size} values. To \
+                     run at a fixed interval, use `every_ms`"
                 )));
             }
         }

@@ -138,7 +138,8 @@ impl ScheduleRequest {
             match cron.with_both_day_fields() {
                 Some(both) if is_stored => warnings.push(format!(
                     "The existing schedule still runs when either the day of the month or the day of \
-                     the week matches. To require both, as crontab does, declare it as {both}"
+                     the week matches. To run only when both match, as crontab would, change the cron \
+                     expression to {both}"
                 )),
                 Some(both) => *expression = both,
                 None => {}
@@ -147,7 +148,11 @@ impl ScheduleRequest {
             let message = "cannot be used with an interval, which measures elapsed time. To run at a fixed local time, use `cron`";
             problem = Some(invalid("time_zone", message));
         } else if has_zone && self.after_ms.is_some() {
-            warnings.push("time_zone does not apply to a delay. To run at a local time, use `at`".to_owned());
+            warnings.push(
+                "`time_zone` does not apply to a delay (`after_ms`). To run at a local time, set the `at` \
+                field instead"
+                    .to_owned(),
+            );
         }
         match problem {
             Some(problem) if is_stored => warnings.push(format!(
@@ -169,7 +174,7 @@ impl ScheduleRequest {
         if self.after_ms.is_none_or(|after_ms| ms < after_ms) {
             return Err(invalid(
                 "latest_ms",
-                "must be used with after_ms, and must not be less than after_ms",
+                "must be used with `after_ms`, and must not be less than `after_ms`",
             ));
         }
         Ok(Some(now.plus_ms(within("latest_ms", ms, 0..=TEN_YEARS_MS)?)))
@@ -191,8 +196,8 @@ impl ScheduleRequest {
                         self.time_zone.as_ref().and(time.trim().parse().ok())?;
                     Some(Timestamp::from_unix_ms(zone.to_timestamp(time).ok()?.as_millisecond()))
                 };
-                let message =
-                    "must be a time such as 2027-01-31T08:00:00Z, or 2027-01-31T08:00 with a time_zone";
+                let message = "must be a time such as 2027-01-31T08:00:00Z, or 2027-01-31T08:00 if you also set \
+                     `time_zone`";
                 let time = Timestamp::parse(time.trim()).ok().or_else(on_clock);
                 time.map(Timing::At).ok_or_else(|| invalid("at", message))
             }
@@ -225,7 +230,9 @@ impl Definition {
     /// The request for a run's task, without its end user.
     pub fn task(&self) -> Result<TaskRequest, Refusal> {
         if self.task == Json::null() {
-            return Err(Refusal::invalid("the stored schedule is damaged: declare it again"));
+            return Err(Refusal::invalid(
+                "the stored schedule is damaged. Create the schedule again with the same name",
+            ));
         }
         let task: TaskRequest = unknown_fields::read(self.task.as_str())?;
         if task.key.is_some() || task.parent_task_id.is_some() {
@@ -244,13 +251,15 @@ impl Definition {
         if task.up_to.is_some() {
             return Err(invalid(
                 "up_to",
-                "cannot be used in a schedule. Instead, have the scheduled task create a child task that sets `up_to`",
+                "cannot be used in a schedule. To pay by usage, have the scheduled task create a \
+                 child task that sets `up_to`",
             ));
         }
         if task.external_client.is_some() {
             return Err(invalid(
                 "external_client",
-                "must be set on the schedule, not on its task. Pass it in the query string",
+                "must be set on the schedule, not on its task. Move `external_client` to the query \
+                 string of the request's URL",
             ));
         }
         let is_empty = task.input.as_ref().is_none_or(|input| ["null", "\"\""].contains(&input.as_str()));

@@ -171,7 +171,7 @@ impl Part {
         };
         let mut fields: Fields = json
             .parse()
-            .map_err(|_| Refusal::invalid("must be an object with a type").named(path.to_owned()))?;
+            .map_err(|_| Refusal::invalid("must be an object with a `type` field").named(path.to_owned()))?;
         // Python clients send `None` for the fields that they leave out.
         fields
             .retain(|name, value| name != "seq" && (form_of(name).is_none() || value.as_bytes() != b"null"));

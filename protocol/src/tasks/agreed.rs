@@ -30,7 +30,9 @@ impl TaskRequest {
         if is_discount && handlers.only_priced().is_none() && agreed_capability(&agreement.terms).is_none() {
             return Err(misfit(
                 "agreement_id",
-                "the agreement's terms must specify the capability, because the provider has several prices",
+                "the agreed amount is below this capability's price, and the agreement does not say \
+                 which capability it covers. Negotiate an agreement whose `terms` specify the \
+                 capability",
             ));
         }
         Ok(())

@@ -96,7 +96,7 @@ impl BulkRequest {
         let has_others = self.status.is_some() || self.external_client.is_some();
         if selection == Selection::default() && !has_others && self.action == ActionName::Cancel {
             return Err(Refusal::invalid(
-                "this request would cancel all tasks. Add a filter, such as tags or status",
+                "this request would cancel all tasks. Add a filter, such as `tags` or `status`",
             ));
         }
         Ok((action, selection))
@@ -128,8 +128,11 @@ impl BulkRequest {
         let is_retry = self.action == ActionName::Retry;
         if self.status.is_some_and(|status| status == TaskStatus::Completed || status.is_final() != is_retry)
         {
-            let message =
-                if is_retry { "must be failed or cancelled" } else { "must be pending or in_progress" };
+            let message = if is_retry {
+                "must be \"failed\" or \"cancelled\" when you retry tasks"
+            } else {
+                "must be \"pending\" or \"in_progress\", because this action applies only to open tasks"
+            };
             return Err(invalid("status", message));
         }
         match (self.action, self.question.clone(), self.value.clone()) {

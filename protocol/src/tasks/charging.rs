@@ -16,7 +16,7 @@ impl Task {
         Err(Refusal::field(
             ErrorCode::InvalidAmount,
             "charged",
-            "must not exceed the task's up_to amount, which is the most that the client agreed to pay",
+            "must not exceed the task's `up_to` amount, which is the most that the client agreed to pay",
         )
         .with("max", &up_to))
     }

@@ -128,7 +128,7 @@ fn read_part(
         return Err(Refusal::field(
             ErrorCode::InvalidContent,
             "content",
-            "must be empty unless the part is text",
+            "must be empty unless `part.type` is \"text\"",
         ));
     }
     match part.text.take_if(|_| part.kind == PartKind::Text) {

@@ -90,7 +90,8 @@ impl DeferRequest {
         if worker.owner.is_none() && !has(&worker.capabilities, &capability) {
             return Err(misfit(
                 "capability",
-                "must be one of this agent's own capabilities, because the agent has no owner",
+                "must be one of this agent's own capabilities. An agent that has no owner must run \
+                 its cleanups itself",
             ));
         }
         let (step, when) = (id_of(&[self.step.as_bytes()]), self.when.unwrap_or_default());
@@ -221,9 +222,8 @@ pub struct CleanupView {
 pub fn check_none_submitted(cleanups: &[CleanupView]) -> Result<(), Refusal> {
     let Some(cleanup) = cleanups.iter().find(|cleanup| cleanup.task_id.is_some()) else { return Ok(()) };
     let message = format!(
-        "is missing: the cleanup '{}' was submitted when the original task ended, and may \
-         have undone earlier steps. Set the retry's `from` field to the first step to run \
-         again",
+        "is missing: the cleanup '{}' may have undone some of the original task's steps, so the retry \
+         cannot simply continue. Set the retry's `from` field to the first step to run again",
         cleanup.capability
     );
     Err(misfit("from", message))

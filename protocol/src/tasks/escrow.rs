@@ -50,8 +50,9 @@ impl Task {
             return Err(Refusal::field(ErrorCode::InvalidAmount, "price", message).with("expected", &price));
         }
         let message = format!(
-            "price must be at least {}, which is the agent's base_price. Your account must be funded, \
-             so that the price can be held in escrow (tasks.require_base_price)",
+            "price must be at least {}, which is the agent's `base_price`. Your account must be \
+             funded, so that the price can be held in escrow. The server setting \
+             `tasks.require_base_price` enforces this minimum",
             agent.default_price()
         );
         Err(Refusal::field(ErrorCode::InvalidAmount, "price", message)

@@ -60,7 +60,7 @@ fn read_time(text: &str, field: &'static str, now: Timestamp) -> Result<Timestam
         let cause = if error == InvalidDuration::Unknown {
             String::new()
         } else {
-            format!(". If you meant an age: {error}")
+            format!(". The value is not a valid age, because {error}")
         };
         let message =
             format!("must be a time such as 2026-03-01T08:00Z, a date, or an age such as 2h{cause}");

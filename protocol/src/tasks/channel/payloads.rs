@@ -120,7 +120,7 @@ pub fn read_chunk(payload: &str, limits: &Limits) -> Result<SentChunk, Refusal> 
     };
     let content = if is_base64 {
         let decoded = STANDARD.decode(&chunk.text).ok().filter(|_| chunk.halves.are_none());
-        Content::Binary(decoded.ok_or_else(|| misfit("chunk", "must be base64, with its padding"))?)
+        Content::Binary(decoded.ok_or_else(|| misfit("chunk", "must be base64, including any `=` padding"))?)
     } else {
         Content::Text(chunk)
     };
@@ -184,7 +184,7 @@ pub fn read_closing(payload: &str) -> Result<Closing, Refusal> {
     }
     let Push { checksum, total_size } = read_object(payload)?;
     let checksum = Checksum::parse(&checksum)
-        .ok_or_else(|| misfit("checksum", "must be a SHA-256 as 64 lower-case hex digits"))?;
+        .ok_or_else(|| misfit("checksum", "must be a SHA-256 hash, written as 64 lower-case hex digits"))?;
     Ok(Closing { checksum, total_size })
 }
 

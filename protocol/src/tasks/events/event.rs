@@ -73,7 +73,7 @@ pub fn check_sent_name(name: &str) -> Result<(), Refusal> {
         return Err(Refusal::field(
             ErrorCode::InvalidPayload,
             "name",
-            format!("must not start with {DEAL_PREFIX}"),
+            format!("must not start with `{DEAL_PREFIX}`, which is reserved for Muster's own events"),
         ));
     }
     check_name(name, "name")

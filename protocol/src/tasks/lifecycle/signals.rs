@@ -44,7 +44,7 @@ pub fn of_effect(job: &Job, effect: &Effect) -> Vec<(TaskId, Signal)> {
         }
         Effect::Steps(_, writes) => {
             let children = writes.withdrawn().filter_map(|record| record.child);
-            let error = Ending::cancelled(Some("its parent no longer needs it")).document;
+            let error = Ending::cancelled(Some("the parent task no longer needs this task")).document;
             let open = children.filter(|child| job.work.children.contains(child));
             open.map(|child| (child, Signal::Cancel(error.clone()))).collect()
         }

@@ -90,7 +90,8 @@ impl Amounts {
         self.refuse_meter(
             field,
             PAID,
-            "because the server records that meter and only a task's budget can limit it",
+            "because that meter is reserved for the prices that tasks pay. To limit those payments, \
+             use a task's `budget`",
         )?;
         self.check_form(field)
     }
@@ -116,7 +117,11 @@ impl Amounts {
 
     /// Checks the amounts of a task's budget, which may have [`PAID`].
     pub fn check_budget(&self, field: &'static str) -> Result<(), Refusal> {
-        self.refuse_meter(field, TASKS, "because only rules can use that meter")?;
+        self.refuse_meter(
+            field,
+            TASKS,
+            "because that meter is reserved for rules, which use it to count started tasks",
+        )?;
         self.check_form(field)
     }
 
@@ -133,7 +138,11 @@ impl Amounts {
 
     /// Checks the amounts that a worker reports.
     pub fn check(&self, field: &'static str) -> Result<(), Refusal> {
-        self.refuse_meter(field, TASKS, "because only rules can use that meter")?;
+        self.refuse_meter(
+            field,
+            TASKS,
+            "because that meter is reserved for rules, which use it to count started tasks",
+        )?;
         self.check_limits(field)
     }
 }

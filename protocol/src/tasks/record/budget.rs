@@ -108,7 +108,10 @@ impl Budget {
         lacking.map_or(Ok(()), |(meter, _)| {
             Err(invalid(
                 "budget",
-                &format!("must also include {meter}, because this budget replaces an inherited budget, and must limit the same quantities"),
+                &format!(
+                    "must also include a limit for `{meter}`. This budget replaces an inherited budget \
+                    that limits `{meter}`"
+                ),
             ))
         })
     }
@@ -129,9 +132,8 @@ impl Budget {
         if new.is_empty() || new.iter().any(|(meter, _)| self.amounts.get(meter).is_none()) {
             return Err(invalid(
                 "budget",
-                "must contain at least one amount, and can change only the limits that the task's \
-                 budget already has. For example, you cannot add `cost` to a budget that limits only \
-                 tokens",
+                "must change at least one existing limit of the task's budget, and cannot add new \
+                 limits. For example, you cannot add `cost` to a budget that limits only `tokens`",
             ));
         }
         Ok(self.total(waits).iter().map(|(meter, old)| (meter, new.get(meter).unwrap_or(old))).collect())

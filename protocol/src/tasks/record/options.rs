@@ -86,7 +86,9 @@ impl QueueAudience {
         match word.as_str() {
             "anybody" | "everybody" => Ok(Self::Anybody),
             "owner" => owner.map(Self::Owner).ok_or_else(|| {
-                let message = "an agent without an owner must set provider_agent_id, or set audience to \"anybody\" or a team's id";
+                let message = "by default, a task goes to agents that have the same owner as your agent, but your \
+                    agent has no owner. Set `provider_agent_id`, or set `audience` to \"anybody\" or a \
+                    team's id";
                 misfit(if value.is_some() { "audience" } else { "provider_agent_id" }, message)
             }),
             id => id.parse().map(Self::Team).map_err(|_| misfit("audience", "must be \"owner\", \"anybody\" or a team's id")),
@@ -112,7 +114,8 @@ impl Budget {
             return Err(misfit(
                 "budget",
                 format!(
-                    "must have a `{PAID}` amount of at least the task's own price, because that price counts towards the budget"
+                    "has a limit on payments (`{PAID}`) that is lower than the task's own price. \
+                     Raise the limit to at least that price"
                 ),
             ));
         }
@@ -121,7 +124,8 @@ impl Budget {
             if if_spent != IfSpent::Ask || amounts.iter().any(|(meter, _)| most.get(meter).is_none()) {
                 return Err(misfit(
                     "user_budget_max",
-                    "must have an amount for every key in `budget`, and is allowed only when `if_spent` is \"ask\"",
+                    "is allowed only when `if_spent` is \"ask\". It must also have an amount for \
+                     every meter in `budget`",
                 ));
             }
         }

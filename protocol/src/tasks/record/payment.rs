@@ -54,7 +54,11 @@ impl Payment {
     ) -> Result<Self, Refusal> {
         let Some(price) = price else { return Ok(Self::default()) };
         if let Some(max) = price_max.filter(|max| price > *max) {
-            let refusal = Refusal::field(ErrorCode::InvalidAmount, "price", "is above max_price");
+            let refusal = Refusal::field(
+                ErrorCode::InvalidAmount,
+                "price",
+                "is above the limit that you set in `max_price`",
+            );
             return Err(refusal.with("max", &max).with("price", &price));
         }
         // A zero price needs no hold.

@@ -45,8 +45,9 @@ impl PostChain {
     pub fn extended(self, used: &Amounts) -> Result<Self, Refusal> {
         if self.is_long() && self.budget.iter().any(|(meter, max)| used.get(meter) >= Some(max)) {
             let message = format!(
-                "cannot post another turn. When a task starts a chain of turns that post further turns, \
-                 the whole chain shares that task's budget ({}). The budget is now spent",
+                "cannot post another turn, because the budget ({}) is spent. This turn belongs to a \
+                 chain in which each turn posts the next one. The whole chain shares the budget of \
+                 the task that started it",
                 self.budget
             );
             return Err(Refusal::saying(ErrorCode::BudgetSpent, message));

@@ -148,7 +148,8 @@ impl TaskRequest {
         crate::agents::agent::check_capabilities(std::slice::from_ref(&self.capability), limits)
             .map_err(|refusal| refusal.named("capability"))?;
         if self.up_to.is_some() && (self.price.is_some() || self.review_ms.is_some()) {
-            let message = "cannot be combined with price, agreement_id or review_ms, because each charge is paid immediately";
+            let message = "cannot be combined with `price`, `agreement_id` or `review_ms`. A task with `up_to` is \
+                paid by usage, so it has no fixed price and no review period";
             return Err(Refusal::field(ErrorCode::InvalidPayload, "up_to", message));
         }
         if let Some(input) = &self.input {

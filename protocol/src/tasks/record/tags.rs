@@ -174,7 +174,8 @@ impl Tags {
         if self.0.get(CONVERSATION).is_some_and(|id| id.parse::<ConversationId>().is_err()) {
             return Err(invalid(
                 field,
-                "must identify a conversation by its id. Use the conversation_id of one of its turns",
+                "must identify a conversation by its id, not by its name. Every turn has this id in \
+                 its `conversation_id` field",
             ));
         }
         if self.iter().filter(|(name, _)| !IMPLIED.contains(name)).count() > TAGS_MAX {

@@ -16,8 +16,8 @@ use crate::limit;
 use crate::limits::{Limits, check_document};
 
 /// Why an answer is refused whose question the task has not asked.
-pub const NOT_OPEN: &str = "must be the id of one of the task's questions, but this question is not open yet. To send data before \
-    the task has asked for the data, send an event: POST /api/v1/tasks/{id}/events";
+pub const NOT_OPEN: &str = "is not open yet: the task has not asked a question with this id. To send data before the task asks, \
+    send an event: POST /api/v1/tasks/{id}/events";
 
 text_forms! {
     /// The reason why a task is waiting.
@@ -205,7 +205,12 @@ impl Waits {
             self.answered.contains_key(&new.id) || self.question(&new.id).is_some_and(|open| open != new)
         };
         let Some(place) = questions.iter().position(is_used) else { return Ok(()) };
-        Err(invalid_item("questions", place, "id", "is in use: it must be unique within the task"))
+        Err(invalid_item(
+            "questions",
+            place,
+            "id",
+            "is in use by another question. A question's id must be unique within the task",
+        ))
     }
 
     /// The `questions` that were not asked yet.
@@ -247,7 +252,9 @@ impl Waits {
                 (Some(question), _) if !question.admits(by) => {
                     return Err(Refusal::saying(
                         ErrorCode::Forbidden,
-                        "this question has `to: \"owner\"`, so only the staff of the app that submitted the task can answer it",
+                        "this question was asked with `to: \"owner\"`, so you cannot answer it with \
+                         this credential. Use the key of the agent that submitted the task, or the \
+                         user token of that agent's owner",
                     ));
                 }
                 (Some(question), _) if answer.value.as_ref().is_some_and(|value| !question.takes(value)) => {

@@ -15,7 +15,7 @@ use crate::limits::Limits;
 #[error("{0}")]
 pub struct Undecodable(pub &'static str);
 
-const REF_TOO_LONG: Undecodable = Undecodable("ref too long");
+const REF_TOO_LONG: Undecodable = Undecodable("`ref` or `join_ref` is too long");
 
 /// Decodes a text message.
 ///
@@ -52,7 +52,7 @@ struct V1Message<'a> {
 }
 
 fn v1(text: &str) -> Result<Inbound<'_>, Undecodable> {
-    let refuse = || Undecodable("a V1 message must be an object with topic, event, payload and ref");
+    let refuse = || Undecodable("a V1 message must be an object with `topic`, `event`, `payload` and `ref`");
     // A derived deserializer would accept an array positionally.
     if !text.trim_start().starts_with('{') {
         return Err(refuse());
@@ -158,9 +158,10 @@ pub fn binary<'a>(version: Version, message: &'a [u8], limits: &Limits) -> Resul
     let mut rest = rest;
     let mut name = |len: u8| {
         let (head, tail) =
-            rest.split_at_checked(len.into()).ok_or(Undecodable("the binary push is truncated"))?;
+            rest.split_at_checked(len.into()).ok_or(Undecodable("the binary message is truncated"))?;
         rest = tail;
-        simdutf8::basic::from_utf8(head).map_err(|_| Undecodable("binary push has a name that is not UTF-8"))
+        simdutf8::basic::from_utf8(head)
+            .map_err(|_| Undecodable("the topic, event or ref of a binary message is not valid UTF-8"))
     };
     let (join_ref, reference, topic, event) =
         (name(*join_ref_len)?, name(*ref_len)?, name(*topic_len)?, name(*event_len)?);
@@ -238,7 +239,7 @@ mod tests {
         let deep = format!(r#"["1","2","t","e",{}{}]"#, "[".repeat(64), "]".repeat(64));
         assert_eq!(decode(Version::V2, &deep).unwrap_err(), Undecodable("the message is nested too deeply"));
         let long = format!(r#"["1","{}","t","e",{{}}]"#, "r".repeat(300));
-        assert_eq!(decode(Version::V2, &long).unwrap_err(), Undecodable("ref too long"));
+        assert_eq!(decode(Version::V2, &long).unwrap_err(), Undecodable("`ref` or `join_ref` is too long"));
     }
 
     #[test]
@@ -296,6 +297,6 @@ mod tests {
         // The default bound is the longest ref that the binary form has room for.
         assert_eq!(push(Limits::default().ref_bytes_max, &[b'r'; 255]), Ok(()));
         assert_eq!(push(16, &[b'r'; 16]), Ok(()));
-        assert_eq!(push(16, &[b'r'; 17]), Err(Undecodable("ref too long")));
+        assert_eq!(push(16, &[b'r'; 17]), Err(Undecodable("`ref` or `join_ref` is too long")));
     }
 }

@@ -96,7 +96,7 @@ pub mod binary {
 
     /// A name over 255 bytes has no binary form.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-    #[error("a name longer than 255 bytes cannot be encoded in a binary message")]
+    #[error("a topic, event or ref longer than 255 bytes cannot be encoded in a binary message")]
     pub struct NameTooLong;
 
     fn names(out: &mut Vec<u8>, kind: u8, names: &[&str], data: &[u8]) -> Result<(), NameTooLong> {

@@ -19,7 +19,7 @@ pub enum Param {
 
 /// The query is not UTF-8 once decoded; Phoenix answers 400.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("query is not UTF-8")]
+#[error("the query string is not UTF-8")]
 pub struct NotUtf8;
 
 /// Limits on a query's parameter count and nesting. The excess is dropped; none of our clients sends that much.

@@ -41,15 +41,15 @@ close_codes! {
     Undecodable = 1011, "The client sent an invalid Phoenix message, or an internal server error occurred. Check the close reason, and reconnect.";
     Restart = 1012, "The node is shutting down. Reconnect.";
     Overloaded = 1013, "The client read too slowly. Reconnect, and read messages as they arrive.";
-    InvalidToken = 4001, "The key or token for `/v1` is invalid or revoked. Reconnect with a different credential.";
-    TokenExpired = 4002, "The token for `/v1` has expired. Reconnect with a new token.";
-    OutOfReach = 4003, "The `/v1` token lists only channels that its signing key cannot access. Create a token for channels that the key allows.";
-    TooManyConnections = 4010, "The app has reached its connection limit at `/v1`. Reconnect after 30 seconds.";
-    TooManyMessages = 4011, "The `/v1` connection exceeded its rate limit. Reconnect, and send frames more slowly.";
-    Removed = 4020, "The app disconnected this peer from `/v1`. Reconnect only if the app still allows the peer.";
-    Unsupported = 4400, "The client requested an unsupported transport or a sub-agent at `/agents`. Remove that option.";
-    NoCredential = 4401, "This class of hosted agents at `/agents` requires a credential. Reconnect with a key, token or session.";
-    ForeignClass = 4403, "The server cannot register an agent class at `/socket/host`: the class belongs to another owner, or you have too many classes. Rename the class, or delete unused classes.";
+    InvalidToken = 4001, "The key or token for the realtime API is invalid or revoked. Reconnect with a different credential.";
+    TokenExpired = 4002, "The token for the realtime API has expired. Reconnect with a new token.";
+    OutOfReach = 4003, "The key that signed this realtime token cannot access any of the token's channels. Create a token for channels that the key allows.";
+    TooManyConnections = 4010, "The app has reached its limit of connections to the realtime API. Reconnect after 30 seconds.";
+    TooManyMessages = 4011, "The connection to the realtime API exceeded its rate limit. Reconnect, and send frames more slowly.";
+    Removed = 4020, "The app disconnected this peer from the realtime API. Reconnect only if the app still allows the peer.";
+    Unsupported = 4400, "The client tried to connect to a hosted agent with an option that Muster does not support. Read the close reason, and remove that option.";
+    NoCredential = 4401, "The hosted agent requires a credential, and the client did not send one that grants access. Reconnect with a valid key or token.";
+    ForeignClass = 4403, "Your host cannot register a class of hosted agents. Either another user owns a class with that name, or you have too many classes. Rename the class, or delete unused classes.";
 }
 
 /// Whether a peer may send this code (RFC 6455 §7.4): the reserved ones must not appear on the wire.

@@ -152,7 +152,7 @@ impl Decoder {
     fn check(&self, header: &Header, limits: DecoderLimits) -> Result<(), ProtocolError> {
         if header.opcode.is_control() {
             if !header.fin {
-                return Err(broken("fragmented control frame"));
+                return Err(broken("a control frame must not be fragmented"));
             }
             if header.payload_bytes > CONTROL_PAYLOAD_BYTES_MAX {
                 return Err(broken("control frame over 125 bytes"));
@@ -164,7 +164,7 @@ impl Decoder {
                 return Err(broken("continuation frame without a preceding fragment"));
             }
             (Some(_), Opcode::Text | Opcode::Binary) => {
-                return Err(broken("new message inside a fragmented one"));
+                return Err(broken("a new message began before the last fragment of the previous message"));
             }
             (Some(message), _) => {
                 if message.fragments >= limits.fragments_max {
@@ -218,7 +218,7 @@ fn read_header(buffer: &[u8]) -> Result<Result<Header, usize>, ProtocolError> {
     }
     let opcode = Opcode::from_bits(first & 0x0F).ok_or(broken("unknown opcode"))?;
     if second & 0x80 == 0 {
-        return Err(broken("client frame without a mask"));
+        return Err(broken("a client must mask its WebSocket frames"));
     }
     let short = second & 0x7F;
     let length_bytes = match short {
@@ -241,7 +241,7 @@ fn read_header(buffer: &[u8]) -> Result<Result<Header, usize>, ProtocolError> {
         _ => payload_bytes > 65_535 && payload_bytes >> 63 == 0,
     };
     if !minimal {
-        return Err(broken("length is not in its shortest form"));
+        return Err(broken("a frame's length must be encoded in as few bytes as possible"));
     }
     let payload_bytes = usize::try_from(payload_bytes).map_err(|_| TOO_BIG)?;
     let mask = [rest[0], rest[1], rest[2], rest[3]];

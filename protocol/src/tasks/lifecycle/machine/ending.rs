@@ -37,7 +37,7 @@ impl Step<'_> {
         let rule = self.work.waits.holding_rule();
         let why = rule.map_or_else(
             || why.to_owned(),
-            |rule| format!("{why} while the task was queued by the rule '{rule}'"),
+            |rule| format!("{why} while the task was waiting for capacity under the rule '{rule}'"),
         );
         let message = match self.work.tries.last() {
             Some(FailedAttempt { attempt, agent_id, last_heard_at, message, .. }) => {

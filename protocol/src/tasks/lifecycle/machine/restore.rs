@@ -12,7 +12,7 @@ use crate::tasks::lifecycle::state::{Claim, Work};
 use crate::tasks::record::{Ending, TaskStatus};
 
 const RESTORED: &str = "the store was restored from a backup";
-const WITHOUT_CLAIM: &str = "Muster cannot tell the task's provider to restart the task";
+const WITHOUT_CLAIM: &str = "Muster has no way to ask the task's provider to restart the task";
 
 /// A restore skips a multiple of this many attempt numbers.
 const ATTEMPTS_SKIPPED: u32 = 1_000;
@@ -39,7 +39,7 @@ impl Step<'_> {
         self.revoke(Reason::Released);
         if is_only_offered {
             return self.fail_after_restore(
-                "the backup does not show whether the agent that was offered this task accepted the handoff",
+                "the backup does not show whether the handoff of this task to another agent was accepted",
             );
         }
         if let Some(obstacle) = held.and_then(|claim| self.obstacle_to_replay(claim)) {
@@ -75,7 +75,7 @@ impl Step<'_> {
     }
 
     fn fail_after_restore(&mut self, obstacle: &str) {
-        let message = format!("{RESTORED}, and {obstacle}; retry the task to run it again");
+        let message = format!("{RESTORED}, and {obstacle}. Retry the task to run it again");
         let error = serde_json::json!({ "type": "store_restored", "message": message });
         self.end(Ending::failed(Json::of(&error)), None);
     }

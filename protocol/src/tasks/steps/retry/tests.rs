@@ -118,7 +118,7 @@ fn a_wait_inside_a_step_that_may_run_again_begins_anew() {
 fn start_is_refused_if_a_step_has_that_name() {
     let steps = ["pay step completed 0 1", "start step failed 1 2"];
     let from = |from| plan(&steps, TaskStatus::Failed, Some(from));
-    assert!(from(Json::of("start")).unwrap_err().contains("Use 2 for that step, or 0"));
+    assert!(from(Json::of("start")).unwrap_err().contains("Use 2 to retry from that step, or 0"));
     assert_eq!(from(Json::of(&2)), Ok(Some([vec![], vec![2]])));
     assert_eq!(from(Json::of(&0)), Ok(None));
 }

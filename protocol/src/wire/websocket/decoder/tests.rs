@@ -83,21 +83,21 @@ fn every_breach_has_its_close_code() {
     let negative = vec![0x81, 0xFF, 0x80, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3, 4];
     let long_form = vec![0x81, 0xFE, 0, 5, 1, 2, 3, 4];
     for (frames, code, reason) in [
-        (vec![unmasked], 1002, "client frame without a mask"),
+        (vec![unmasked], 1002, "a client must mask its WebSocket frames"),
         (vec![client_frame(0xC1, b"a")], 1002, "reserved bits are set"),
         (vec![client_frame(0x83, b"a")], 1002, "unknown opcode"),
         (vec![client_frame(0x80, b"a")], 1002, "continuation frame without a preceding fragment"),
         (
             vec![client_frame(0x01, b"a"), client_frame(0x81, b"b")],
             1002,
-            "new message inside a fragmented one",
+            "a new message began before the last fragment of the previous message",
         ),
         (
             vec![client_frame(0x01, b"a"), client_frame(0x01, b"b")],
             1002,
-            "new message inside a fragmented one",
+            "a new message began before the last fragment of the previous message",
         ),
-        (vec![client_frame(0x09, b"a")], 1002, "fragmented control frame"),
+        (vec![client_frame(0x09, b"a")], 1002, "a control frame must not be fragmented"),
         (vec![client_frame(0x8A, &[0; 126])], 1002, "control frame over 125 bytes"),
         (vec![client_frame(0x88, &[0; 126])], 1002, "control frame over 125 bytes"),
         (vec![client_frame(0x88, &[3])], 1002, "a close frame's payload must not be exactly one byte"),
@@ -108,8 +108,8 @@ fn every_breach_has_its_close_code() {
         (vec![client_frame(0x81, &[b'a'; 1_001])], 1009, "message too large"),
         (vec![client_frame(0x01, &[b'a'; 600]), client_frame(0x80, &[b'a'; 401])], 1009, "message too large"),
         (vec![huge], 1009, "message too large"),
-        (vec![negative], 1002, "length is not in its shortest form"),
-        (vec![long_form], 1002, "length is not in its shortest form"),
+        (vec![negative], 1002, "a frame's length must be encoded in as few bytes as possible"),
+        (vec![long_form], 1002, "a frame's length must be encoded in as few bytes as possible"),
     ] {
         assert_eq!(error_of(&frames), (code, reason));
     }
