@@ -25,7 +25,8 @@ pub fn may_connect(mount: Mount, principal: &Principal) -> Result<(), Refusal> {
         Mount::Main => (true, ""),
         Mount::User => (
             principal.agent.is_some(),
-            "/user_socket requires an agent. With a user token, set agent_id to one of the user's agents",
+            "/user_socket requires an agent. If you connect with a user token, set the `agent_id` \
+             parameter to one of the user's agents",
         ),
     };
     let refuse = |message: &str| Refusal::saying(ErrorCode::Forbidden, message);
@@ -34,7 +35,7 @@ pub fn may_connect(mount: Mount, principal: &Principal) -> Result<(), Refusal> {
     }
     principal
         .require(Scope::Connect)
-        .map_err(|_| refuse("opening a socket requires a credential with the scope connect"))
+        .map_err(|_| refuse("opening a socket requires a credential with the scope `connect`"))
 }
 
 /// Whether a principal may join a topic. `task` is the task a stream or a channel belongs to, if there is one.

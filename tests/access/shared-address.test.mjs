@@ -315,6 +315,6 @@ describe("what a refused client is told", () => {
     );
     assert.match((await told(server, "/socket/websocket", { token: agent.key, vsn: "3.0.0" })).message, /vsn/);
     const reader = await newKey(server, agent, { scopes: ["read"] });
-    assert.match((await told(server, "/socket/websocket", { token: reader.key })).message, /scope connect/);
+    assert.match((await told(server, "/socket/websocket", { token: reader.key })).message, /scope `connect`/);
   });
 });

@@ -200,15 +200,15 @@ fn of_two_processes_with_one_name_the_older_is_kept_out() {
     assert_eq!(a.wait_for("down", "b"), first);
     assert_ne!(a.wait_for("up", "b"), first);
     new.wait_for("up", "a");
-    until("the older hears why", || old.log().contains("started earlier than a known process"));
-    until("and a says it", || a.log().contains("started earlier than a known process"));
+    until("the older hears why", || old.log().contains("the same name has a later start time"));
+    until("and a says it", || a.log().contains("the same name has a later start time"));
     old.advance_until_down("a");
     assert!(!a.comes("down", Duration::from_secs(2)), "the newer one stays");
     // And nobody links to a process of its own name.
     let mut settings = links.settings("d", &["b"]);
     settings.extend(["cluster.node=b".to_owned()]);
     let twin = links.start("d", &[], &settings);
-    until("the twin hears why", || twin.log().contains("Set a unique cluster.node"));
+    until("the twin hears why", || twin.log().contains("Set a unique `cluster.node`"));
 }
 
 #[test]

@@ -261,8 +261,8 @@ impl Notices {
     fn read_soon(&self, reading: Reading) {
         if self.reading.try_send(reading).is_err() {
             tracing::error!(
-                "too many changes were reported by other nodes at once, so this node's cached \
-             copies of some agent records are stale"
+                "this node dropped a change notification because too many arrived at once, so its \
+                 cached copy of an agent may be out of date"
             );
         }
     }

@@ -180,7 +180,7 @@ impl Conversations {
             Err(StoreError::NotFound) if page.after.is_some() => Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "cursor",
-                "must be a cursor from an earlier response for this history",
+                "must be a value that the server returned with an earlier page of this conversation's history",
             )),
             Err(StoreError::NotFound) if window.after.is_some() => Err(Window::not_on_path()),
             Err(StoreError::NotFound) => Err(no_such_turn("task_id")),

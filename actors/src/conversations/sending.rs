@@ -256,8 +256,7 @@ impl Conversations {
             named => named,
         };
         let Some(previous) = previous else {
-            let message =
-                "is missing. The first turn of a conversation must specify capability or provider_agent_id";
+            let message = "is missing. The first turn of a conversation must specify `capability` or `provider_agent_id`";
             let missing = || Refusal::field(ErrorCode::InvalidPayload, "capability", message);
             (task.capability, task.provider_agent_id) =
                 user.and_then(EndUser::default_target).ok_or_else(missing)?;

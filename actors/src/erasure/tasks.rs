@@ -30,7 +30,10 @@ fn require_none(open: &[TaskId]) -> Result<(), Refusal> {
         return Ok(());
     }
     let ids: Vec<String> = open.iter().map(TaskId::to_string).collect();
-    let message = format!("these tasks are open; cancel them or let them end first: {}", ids.join(", "));
+    let message = format!(
+        "the data cannot be deleted while these tasks are open. Cancel them or let them end first: {}",
+        ids.join(", ")
+    );
     Err(Refusal::saying(ErrorCode::ErasureBlocked, message).with("open_tasks", open))
 }
 

@@ -61,7 +61,7 @@ impl Files {
     fn bucket(&self) -> StoreResult<&dyn Bucket> {
         let unset = || {
             StoreError::Unavailable(
-                "the file is stored in a bucket, but files.bucket is not set on this node".into(),
+                "the file is stored in a bucket, but `files.bucket` is not set on this node".into(),
             )
         };
         self.bucket.as_deref().ok_or_else(unset)

@@ -91,7 +91,7 @@ impl Calls {
         loop {
             match answering.next().await {
                 part @ (Part::Body(_) | Part::Value(_)) if body.len() + part.bytes() > most => {
-                    return Err(format!("a response to another agent must be at most {most} bytes").into());
+                    return Err(format!("the called agent's response is too large. A response to another agent must be at most {most} bytes").into());
                 }
                 Part::Head(given) => head = Some(given),
                 Part::Value(given) | Part::Chunk(given) => value = Some(given),

@@ -124,7 +124,7 @@ impl Line {
                     return self.close(
                         CloseCode::ForeignClass,
                         &format!(
-                            "an owner can have at most {most} classes (limits.hosted_classes_per_owner_max)"
+                            "an owner can have at most {most} classes (`limits.hosted_classes_per_owner_max`)"
                         ),
                     );
                 }
@@ -136,7 +136,7 @@ impl Line {
         }
         if let Some(taken) = hello.classes.iter().find(|class| hosted.offers.is_of_other_project(class)) {
             let why = format!(
-                "another project hosts {}. Use --prefix to give each project its own class names",
+                "another project hosts {}. Use `--prefix` to give each project its own class names",
                 taken.class
             );
             return self.close(CloseCode::ForeignClass, &why);

@@ -32,7 +32,7 @@ const TIMERS_PER_ANSWER: usize = 200;
 const PAYLOAD_BYTES_PER_ANSWER: usize = 1024 * 1024;
 
 pub(super) fn store_unavailable(error: StoreError) -> Problem {
-    tracing::warn!(%error, "store request of a hosted agent failed");
+    tracing::warn!(%error, "cannot read or write a hosted agent's data in the store");
     Problem { why: "the store is unavailable. Retry later".into(), retry: true }
 }
 
@@ -155,9 +155,10 @@ impl Jobs {
         let set = self.relay.context.store.set_timer(key, epoch, new).await;
         self.timers.wake();
         match set {
-            Err(StoreError::LimitReached) => {
-                Ok(Err(format!("an agent can have at most {most} timers (limits.hosted_timers_max)").into()))
-            }
+            Err(StoreError::LimitReached) => Ok(Err(format!(
+                "an agent can have at most {most} timers (`limits.hosted_timers_max`)"
+            )
+            .into())),
             set => Ok(Ok(Some(Json::of(&set?)))),
         }
     }

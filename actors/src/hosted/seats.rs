@@ -155,7 +155,7 @@ impl Seats {
         for seat in self.all().into_iter().filter(|seat| seat.key.class == class) {
             seat.close(
                 CloseCode::Restart.number(),
-                "disconnected because the hosted agent's class has a new owner or access rule. Reconnect",
+                "disconnected because the owner or the access setting of the hosted agent's class changed. Reconnect",
             );
         }
     }

@@ -161,7 +161,8 @@ impl Timers {
                 Ok(()) | Err(Failure::Threw | Failure::TooLarge) => break,
                 Err(Failure::Interrupted) if interruptions + 1 < INTERRUPTIONS_MAX => interruptions += 1,
                 Err(Failure::Interrupted) => {
-                    tracing::warn!(class = %key.class, "a timer was interrupted repeatedly, so this run is skipped");
+                    tracing::warn!(class = %key.class, "skipping one run of a hosted agent's timer, because the agent was interrupted \
+                        every time it ran the timer's method");
                     break;
                 }
                 Err(Failure::Moved | Failure::NotRun | Failure::NoStart) => {

@@ -85,7 +85,7 @@ impl Tunnels {
             TunnelFrame::Open { key, id } => {
                 if open.contains_key(&number) || !classes.iter().any(|class| class.class == key.class) {
                     return Err(
-                        "cannot open the tunnel: its number is already in use, or this host does not serve the agent's class",
+                        "invalid `tunnel_open` frame: the connection number `s` is already in use, or this host does not serve the class",
                     );
                 }
                 let tunnel = self.create(number, key, id);
@@ -95,7 +95,7 @@ impl Tunnels {
                 } else {
                     tunnel.close(
                         CloseCode::Overloaded.number(),
-                        "the host has too many open tunnels (limits.hosted_tunnels_per_host_max)",
+                        "the host has too many open connections to hosted agents (`limits.hosted_tunnels_per_host_max`)",
                     );
                 }
             }
@@ -139,7 +139,10 @@ impl Tunnels {
             .saturating_mul(LARGEST_MESSAGES_MAX)
             .saturating_add(limits.hosted_queue_bytes_max);
         if tunnel.seat.unfinished_bytes() > most {
-            tunnel.close(CloseCode::Overloaded.number(), "too many messages are queued for this agent");
+            tunnel.close(
+                CloseCode::Overloaded.number(),
+                "too many messages are queued for this agent. Retry later",
+            );
         }
         if !tunnel.is_closing.load(Ordering::Relaxed) {
             self.seats.forward(&tunnel.seat, Event::Message(body));

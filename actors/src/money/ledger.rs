@@ -104,7 +104,8 @@ impl Ledger {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "id",
-                "must identify a knowledge entry that another agent wrote, because an agent cannot reward itself",
+                "must identify a knowledge entry that another agent wrote. You wrote this entry, and \
+                 an agent cannot pay a reward to itself",
             ));
         }
         let name = self.name(&order)?;

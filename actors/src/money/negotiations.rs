@@ -52,7 +52,9 @@ pub fn discovery_topic(agent: AgentId) -> String {
 
 fn price_is_fixed(price: Amount) -> Refusal {
     let message = format!(
-        "the task's price of {price} went into escrow and cannot change. Negotiate without task_id, and create a new task with agreement_id"
+        "the task's price of {price} went into escrow and cannot change. To pay a different price, \
+         start a negotiation without `task_id`. Then create a new task with the resulting \
+         `agreement_id`"
     );
     Refusal::saying(ErrorCode::AmountMismatch, message).with("expected", &price)
 }
@@ -372,7 +374,7 @@ impl Negotiations {
                 return Err(Refusal::field(
                     ErrorCode::AlreadyExists,
                     "session_id",
-                    "this id is already in use",
+                    "this id is already in use. Generate a new UUID",
                 ));
             }
             created => created.map_err(|error| error.at(limit))?,
@@ -404,7 +406,7 @@ impl Negotiations {
             _ => return Err(unknown()),
         };
         if named.is_some_and(|named| named != other) {
-            let message = "must be the other agent involved in the task";
+            let message = "must be the task's provider if you are the task's client, or the task's client if you are its provider";
             return Err(Refusal::field(ErrorCode::InvalidPayload, "to_agent_id", message));
         }
         Ok((side, other))

@@ -107,7 +107,7 @@ pub enum StoreError {
     #[error("the task is {}", .0.as_str())]
     WrongStatus(TaskStatus),
     /// The record changed since it was read.
-    #[error("the record changed after it was read")]
+    #[error("the record changed after it was read, so the update was not saved")]
     Conflict,
     /// A debit exceeds the account's balance. Carries the available amount.
     #[error("insufficient balance")]
@@ -116,7 +116,7 @@ pub enum StoreError {
     #[error("{0}")]
     Refused(Box<Refusal>),
     /// Another owner has claimed the stream: the caller's epoch or seq is stale.
-    #[error("the write was rejected because another node has taken over")]
+    #[error("the write was rejected because another node has taken over from this node")]
     Fenced,
     /// The credential's user is suspended.
     #[error("the user is suspended")]

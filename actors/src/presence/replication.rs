@@ -126,7 +126,8 @@ impl State {
             tracing::warn!(
                 refused,
                 entries = self.replicas.remote_entries(),
-                "presence replication is incomplete. See the metric muster_presence_refused_total for the reason"
+                "some presence updates between nodes were dropped, so the list of online agents may \
+                 be incomplete. See the metric `muster_presence_refused_total` for the reason"
             );
         }
     }
@@ -188,7 +189,9 @@ impl State {
             self.refused += count;
         }
         if counts.diverged > 0 {
-            tracing::warn!("replica of another node's presence has diverged; requesting a snapshot");
+            tracing::warn!(
+                "this node's copy of another node's presence data has diverged from the original; requesting a full copy"
+            );
         }
         let repairs = [
             ("changes", counts.asked_for_changes),

@@ -102,7 +102,9 @@ impl Apps {
     async fn close_false_agents(&self, app: &App) {
         let agents = match self.context.store.app_agents(app.id).await {
             Ok(agents) => agents,
-            Err(error) => return tracing::warn!(%error, "the agents of an app cannot be read"),
+            Err(error) => {
+                return tracing::warn!(%error, "cannot read from the store which agents belong to an app");
+            }
         };
         let is_false = |peer: &Arc<Peer>| match peer.agent() {
             Some(agent) => !agents.contains(&agent),

@@ -219,7 +219,7 @@ impl Peer {
     pub(super) fn begin_as_agent(&self, agent: AgentId) {
         for (mount, topic) in [(Mount::Agent, agent_topic(agent)), (Mount::Main, messages_topic(agent))] {
             if let Err(problem) = self.join_topic(mount, topic, None, None, None) {
-                tracing::warn!(%agent, code = problem.code(), "cannot mark an agent connected at /v1 as online");
+                tracing::warn!(%agent, code = problem.code(), "an agent connected to the realtime endpoint `/v1`, but could not be marked as online");
             }
         }
     }

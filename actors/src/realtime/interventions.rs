@@ -79,7 +79,7 @@ fn problem(error: StoreError) -> Problem {
         StoreError::NotFound => Problem::NoQuestion,
         StoreError::LimitReached => Problem::TooManyQuestions,
         error => {
-            tracing::warn!(%error, "cannot read or write a realtime question in the store");
+            tracing::warn!(%error, "cannot load or save a question that was sent to a realtime peer");
             Problem::BackendError
         }
     }

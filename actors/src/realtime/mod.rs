@@ -185,7 +185,7 @@ impl Realtime {
                 runtime::spawn(async move {
                     // The requesting node reads the usage from the store.
                     if let Err(error) = self.meters.write_usage(app, 0).await {
-                        tracing::warn!(%error, "cannot store an app's message usage");
+                        tracing::warn!(%error, "cannot store the number of realtime messages that an app has used");
                     }
                     reply(self.meters.connections_here(app));
                 });

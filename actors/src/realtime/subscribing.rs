@@ -77,7 +77,8 @@ impl Peer {
             && (asked.options.group.is_some() || matches!(asked.options.from, Some(Start::Last(_))))
         {
             return Err(Problem::Invalid(
-                "This channel does not support `last` or `group`. Use `since` instead.",
+                "This channel does not support the `last` or `group` option. To read earlier \
+                 messages, set `since` to a sequence number.",
             ));
         }
         if let Some((Mount::Main, topic)) = topic {

@@ -38,7 +38,8 @@ impl Delegation {
             return Err(Refusal::field(
                 ErrorCode::Forbidden,
                 "external_client",
-                "must be omitted, or match the task's external_client",
+                "must be omitted, or match the `external_client` of the running task. A worker can \
+                 act only for that task's end user",
             ));
         }
         request.external_client.clone_from(&self.owner.external_client);
@@ -72,8 +73,8 @@ impl Schedules {
         let root = self.access.root_of(task).await?;
         let client = self.store().agent(root.client).await?;
         if !worker.shares_owner_with(client.id, client.owner) {
-            let message = "a worker can create schedules and add turns to conversations only if the worker's agent \
-                has the same owner as the task's client";
+            let message = "this worker cannot create schedules or add conversation turns for the task's client, \
+                because the worker's agent and the client do not have the same owner";
             return Err(Refusal::saying(ErrorCode::Forbidden, message));
         }
         let conversation = match root.turn_of() {

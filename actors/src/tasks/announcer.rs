@@ -82,7 +82,7 @@ impl Announcer {
             Ok(Some(handoff)) => publish_handoff(&self.context.pubsub, &handoff, task),
             Ok(None) => {}
             Err(error) => {
-                tracing::error!(%error, "cannot check whether another agent handed this task over; no handoff update was sent")
+                tracing::error!(%error, "cannot read from the store whether this task came from a handoff, so no handoff status update was sent")
             }
         }
     }

@@ -55,7 +55,7 @@ impl TaskFactory {
             && links.as_ref().is_some_and(|links| links.parent().is_none())
         {
             let message =
-                "cannot be used for a conversation turn, because an agreement pays for only one task";
+                "cannot be used for a conversation turn, because a negotiated deal pays for only one task";
             return Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         }
         let is_filled_in = agreement.is_some() || request.capability.is_empty();

@@ -41,7 +41,8 @@ impl Reassignment {
         if before.agreement().is_some() || before.trigger().is_some() {
             return Err(Refusal::saying(
                 ErrorCode::TaskNotActive,
-                "a task cannot be reassigned if it uses an agreement, or if it handles a message, offer or vote",
+                "this task cannot be reassigned to another agent. Either its price was negotiated \
+                 with the current provider, or it handles a message, offer or vote for that provider",
             ));
         }
         let provider = self.admission.provider(client, provider).await?;

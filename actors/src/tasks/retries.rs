@@ -75,7 +75,8 @@ impl Retries {
             if id != requested && refusal.field.as_deref() == Some("from") {
                 refusal.message = refusal.message.map(|text| {
                     format!(
-                        "{text}. Send that request for the task {id}, which is the latest retry of this task"
+                        "{text}. This task was already retried, and its latest retry is the task \
+                         {id}. When you set `from`, retry that task instead"
                     )
                 });
             }
@@ -93,8 +94,8 @@ impl Retries {
             Err(error) => return Err(error.into()),
         };
         let message = format!(
-            "is missing. The request needs the `from` field, because the task was already \
-             retried as {id}, which {reason}. Set `from` to the first step to run again"
+            "is missing. This task was already retried as {id}, which {reason}, so Muster cannot \
+             continue from that retry. Set the `from` field to the first step to run again"
         );
         Err(Refusal::field(ErrorCode::InvalidPayload, "from", message))
     }
@@ -212,7 +213,7 @@ impl Retries {
         let (placed, added) = self.submissions.submit_turn(turn).await.map_err(|mut refusal| {
             if refusal.code == ErrorCode::ConversationBusy {
                 refusal.message.get_or_insert(
-                    "another turn is open. Retry once it has ended, or stop the conversation first".into(),
+                    "another turn is open in this conversation. Retry after that turn has ended, or stop the conversation first".into(),
                 );
             }
             refusal

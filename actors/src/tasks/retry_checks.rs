@@ -30,8 +30,8 @@ impl RetryChecks {
                 && self.is_open(retry).await?
             {
                 return refused(format!(
-                    "an ancestor of this task is being retried as {retry}, which may also continue this \
-                     task. Wait until {retry} has ended, then retry this task if necessary"
+                    "an ancestor of this task is being retried as {retry}, and that retry may run \
+                     this task again. Wait until {retry} has ended, then retry this task if necessary"
                 ));
             }
         }
@@ -59,7 +59,8 @@ impl RetryChecks {
         }
         // A task outside the tree would outlast the conversation's deletion.
         if child.queue.as_ref().is_some_and(|record| record.links.conversation.is_some()) {
-            let message = "this child task belongs to another owner's conversation. To continue the child, retry the turn that created it";
+            let message = "this child task belongs to another owner's conversation, so you cannot retry it \
+                directly. Instead, retry the turn that created it";
             return Err(Refusal::saying(ErrorCode::TaskNotActive, message));
         }
         Ok(None)

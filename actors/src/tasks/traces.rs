@@ -109,7 +109,7 @@ impl Traces {
         *exporting = std::mem::take(&mut *self.ended.lock());
         if exporting.len() >= ENDED_MAX {
             tracing::warn!(
-                "tasks are finishing faster than their traces can be exported. Lower the sampling rate with OTEL_TRACES_SAMPLER"
+                "tasks are finishing faster than their traces can be exported. Lower the sampling rate with `OTEL_TRACES_SAMPLER`"
             );
         }
         self.export_each(exporter.as_ref(), &mut exporting).await

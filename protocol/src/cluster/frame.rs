@@ -103,9 +103,9 @@ impl Frame {
         }
         let end = 3 + usize::from(u16::from_be_bytes([high, low]));
         if end > FRAME_OVERHEAD_BYTES_MAX {
-            return Err(Malformed("header too long"));
+            return Err(Malformed("the header is too long"));
         }
-        let header = bytes.get(3..end).ok_or(Malformed("header cut off"))?;
+        let header = bytes.get(3..end).ok_or(Malformed("the header is truncated"))?;
         let header: Header = rmp_serde::from_slice(header).map_err(|_| Malformed("header"))?;
         let names = [Some(&header.cluster), Some(&header.from.name), header.to.as_ref().map(|to| &to.name)];
         if names.into_iter().flatten().any(|name| !is_name(name)) {
@@ -127,9 +127,9 @@ impl Frame {
     /// The header cannot be written: a name is too long.
     pub fn encode(header: &Header, items: &[u8]) -> Result<Bytes, Malformed> {
         let head = rmp_serde::to_vec_named(header).map_err(|_| Malformed("header"))?;
-        let length = u16::try_from(head.len()).map_err(|_| Malformed("header too long"))?;
+        let length = u16::try_from(head.len()).map_err(|_| Malformed("the header is too long"))?;
         if head.len() > HEADER_BYTES_MAX {
-            return Err(Malformed("header too long"));
+            return Err(Malformed("the header is too long"));
         }
         let mut bytes = BytesMut::with_capacity(3 + head.len() + items.len());
         bytes.put_u8(FORM);
@@ -148,10 +148,12 @@ impl Items {
     fn new(bytes: Bytes) -> Result<Self, Malformed> {
         let mut rest = &bytes[..];
         while !rest.is_empty() {
-            let (length, behind) = rest.split_first_chunk::<4>().ok_or(Malformed("length cut off"))?;
-            let length =
-                usize::try_from(u32::from_be_bytes(*length)).map_err(|_| Malformed("message too long"))?;
-            rest = behind.get(length..).ok_or(Malformed("message cut off"))?;
+            let (length, behind) = rest
+                .split_first_chunk::<4>()
+                .ok_or(Malformed("the length prefix of a message is truncated"))?;
+            let length = usize::try_from(u32::from_be_bytes(*length))
+                .map_err(|_| Malformed("a message is too long"))?;
+            rest = behind.get(length..).ok_or(Malformed("a message is truncated"))?;
         }
         Ok(Self(bytes))
     }

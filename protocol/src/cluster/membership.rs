@@ -52,17 +52,17 @@ pub enum Refusal {
     #[error("the address leads back to this node")]
     Oneself,
     /// Another process has this node's name.
-    #[error("another process is using this node's name, {name}. Set a unique cluster.node on every node")]
+    #[error("another process is using this node's name, {name}. Set a unique `cluster.node` on every node")]
     OurName { name: SmolStr },
     /// A later process of that name is known.
     #[error(
-        "{key} started earlier than a known process with the same name (which started at \
-         {known}), so the cluster rejected it as outdated. Either two nodes share a name, or \
-         the clock was set back before a restart. Check cluster.node and the clock"
+        "the cluster rejected the node {key} as outdated, because a process with the same name has a \
+         later start time ({known}). Either two nodes share a name, or the clock was set back before \
+         a restart. Check `cluster.node` and the clock"
     )]
     Older { key: NodeKey, known: u64 },
     /// The peer limit is reached.
-    #[error("the cluster already has the maximum of {most} other nodes (limits.cluster_peers_max)")]
+    #[error("the cluster already has the maximum of {most} other nodes (`limits.cluster_peers_max`)")]
     Full { most: usize },
 }
 

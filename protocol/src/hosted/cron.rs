@@ -81,8 +81,9 @@ pub(super) fn next_by(cron: &str, after: Timestamp) -> Result<Timestamp, String>
         format!("the cron expression {cron:?} is invalid or has no future run: {error}")
     };
     let parsed: Cron = for_croner(cron).parse().map_err(|error| known(&error))?;
-    let after =
-        DateTime::<Utc>::from_timestamp(after.unix_ms() / 1_000, 0).ok_or("the time is out of range")?;
+    let after = DateTime::<Utc>::from_timestamp(after.unix_ms() / 1_000, 0).ok_or(
+        "cannot compute the next run of the cron expression, because the start time is out of range",
+    )?;
     let next = parsed.find_next_occurrence(&after, false).map_err(|error| known(&error))?;
     Ok(Timestamp::from_unix_ms(next.timestamp_millis()))
 }

@@ -260,7 +260,7 @@ impl HandoffRequest {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "payload",
-                "must have either task_id or task",
+                "must have either a `task_id` field or a `task` field",
             ));
         }
         check_capabilities(request.required_capabilities(), limits)
@@ -316,7 +316,7 @@ impl HandoffRequest {
                 return Err(Refusal::field(
                     ErrorCode::InvalidPayload,
                     "payload",
-                    "must have either task_id or task",
+                    "must have either a `task_id` field or a `task` field",
                 ));
             }
         };

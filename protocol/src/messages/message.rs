@@ -391,7 +391,7 @@ impl MessageRequest {
             guarantee if version >= Version::GUARANTEED => Ok(guarantee.unwrap_or(Guarantee::AtLeastOnce)),
             None | Some(Guarantee::AtMostOnce) => Ok(Guarantee::AtMostOnce),
             Some(_) => {
-                let message = format!("protocol version {version} supports only at_most_once");
+                let message = format!("protocol version {version} supports only `at_most_once`");
                 Err(Refusal::field(ErrorCode::InvalidPayload, "delivery_guarantee", message))
             }
         }

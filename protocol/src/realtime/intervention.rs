@@ -17,7 +17,7 @@ const DEADLINE_MS_MAX: u64 = 30 * 86_400_000;
 const OPTIONS_MAX: usize = 100;
 
 pub(super) const INVALID_DEADLINE: Problem = Problem::Invalid(
-    "deadline_ms (or deadlineMs) must be a whole number from 1 to 2592000000, which is 30 days.",
+    "`deadline_ms` (or `deadlineMs`) must be a whole number from 1 to 2592000000, which is 30 days.",
 );
 pub(super) const INVALID_OPTIONS: Problem = Problem::Invalid("`options` must be a list of 1 to 100 answers.");
 const INVALID_DEFAULT: Problem = Problem::Invalid("`default` must be one of the values in `options`.");

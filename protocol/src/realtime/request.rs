@@ -120,8 +120,8 @@ fn number(value: Option<&RawValue>, otherwise: Problem) -> Result<Option<u64>, P
     value.map(|value| whole_numbers::parse(value.get().trim_matches('"').trim()).ok_or(otherwise)).transpose()
 }
 
-const INVALID_KEY: Problem = Problem::Invalid("idempotencyKey must be a string of 1 to 128 characters.");
-const INVALID_DELAY: Problem = Problem::Invalid("delayMs (or delay_ms) must be a non-negative integer.");
+const INVALID_KEY: Problem = Problem::Invalid("`idempotencyKey` must be a string of 1 to 128 characters.");
+const INVALID_DELAY: Problem = Problem::Invalid("`delayMs` (or `delay_ms`) must be a non-negative integer.");
 const INVALID_DELIVERY: Problem = Problem::Invalid(
     "`delivery` must be a copy of the `delivery` object that you received with the message.",
 );

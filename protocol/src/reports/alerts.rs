@@ -137,7 +137,7 @@ impl Kind {
                 "A store operation failed within the last minute. See the node's log for the cause."
             }
             Self::StoreDamaged => {
-                "The store has damaged rows. To list them, run muster doctor or see the node's log."
+                "The store has damaged rows. To list them, run `muster doctor` or see the node's log."
             }
             Self::PaymentDispute => {
                 "A payment channel of the agent is frozen until the operator resolves its dispute."

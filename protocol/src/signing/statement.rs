@@ -247,7 +247,7 @@ impl Message<'_> {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "dedup_key",
-                "cannot be \"-\", because signed statements use that value for a missing key",
+                "cannot be \"-\", because that value means \"no key\" in the text that is signed. Choose another key",
             ));
         }
         let key = self.dedup_key.unwrap_or(ABSENT);

@@ -60,14 +60,16 @@ impl Change {
                     return Err(Refusal::field(
                         ErrorCode::IdempotencyMismatch,
                         "key",
-                        "is already in use for a different escalation",
+                        "is already in use for a different escalation. Use a new idempotency key for each escalation",
                     ));
                 }
                 return Ok(Json::of(&json!({ "id": first.id, "inserted_at": first.at, "duplicate": true })));
             }
             if keys.len() >= KEYS_MAX {
-                let message =
-                    format!("a team can create at most {KEYS_MAX} escalations with a `key` per day");
+                let message = format!(
+                    "a team can create at most {KEYS_MAX} escalations per day that have an \
+                        idempotency key. Retry later, or omit `key`"
+                );
                 return Err(Refusal::saying(ErrorCode::LimitReached, message));
             }
             keys.push(EscalationKey { key, fingerprint, id, at: now });

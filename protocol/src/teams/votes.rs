@@ -84,15 +84,15 @@ impl Change {
                 return Err(Refusal::field(
                     ErrorCode::IdempotencyMismatch,
                     "key",
-                    "is already in use for a different vote",
+                    "is already in use for a different vote. Use a new idempotency key for each vote",
                 ));
             }
             return Ok(Some(first.reply(by, request)));
         }
         if key.is_some() && self.team.vote_keys.len() >= KEYS_MAX {
             let message = format!(
-                "a team can have at most {KEYS_MAX} votes with a `key`. A vote counts towards this \
-                 limit until a day after it closes"
+                "a team can have at most {KEYS_MAX} votes that have an idempotency key (`key`). A \
+                 vote counts towards this limit until a day after it closes"
             );
             return Err(Refusal::saying(ErrorCode::LimitReached, message));
         }

@@ -199,7 +199,8 @@ impl UsageReport {
             }
             if wanted > cap.max && cap.max > 0 {
                 let message = format!(
-                    "the requested amount of {} exceeds the entire limit of the rule '{}'",
+                    "the requested amount of {} exceeds the entire limit of the rule '{}', so waiting \
+                     would not help. Request less, or raise the limit",
                     need.meter, need.name
                 );
                 return Some(Verdict::Refused(Refusal::field(ErrorCode::InvalidPayload, "amounts", message)));

@@ -34,8 +34,9 @@ impl Host {
             FromHost::Ask(question, asked) => self.answer(&mut state, question, asked),
             FromHost::Tunnel(number, frame) => {
                 drop(state);
-                let tunnels =
-                    self.tunnels.as_ref().ok_or("tunnels are unavailable until every node is upgraded")?;
+                let tunnels = self.tunnels.as_ref().ok_or(
+                    "a host cannot open connections to hosted agents (tunnels) until every node is upgraded",
+                )?;
                 return tunnels.handle_frame(number, frame, &self.classes);
             }
             FromHost::Drain => {

@@ -112,7 +112,7 @@ impl AnalyticsChannel {
         if self.sees_money {
             return Ok(());
         }
-        let message = "only the operator can read the revenue of all agents. The setting analytics.global_money controls this access";
+        let message = "only the operator can read the revenue of all agents. The setting `analytics.global_money` controls this access";
         Err(Refusal::saying(ErrorCode::Forbidden, message))
     }
 }

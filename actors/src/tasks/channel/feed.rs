@@ -360,7 +360,7 @@ fn restart_of(task: &Task) -> Option<u32> {
 }
 
 fn unread(error: &StoreError) -> ErrorCode {
-    tracing::warn!(%error, "cannot read the channel of a task");
+    tracing::warn!(%error, "cannot read a task's events from the store; the client must rejoin the task's topic");
     // The client rejoins and learns the cause then.
     ErrorCode::ChannelCrash
 }

@@ -258,7 +258,7 @@ impl ListCall {
                 .map_err(|_| invalid("statusTimestampAfter", "must be a time in ISO 8601"))?,
             page_size,
             after: after
-                .map_err(|_| invalid("pageToken", "must be the nextPageToken from an earlier response"))?,
+                .map_err(|_| invalid("pageToken", "must be the `nextPageToken` from an earlier response"))?,
             history_length: params.optional("historyLength")?,
             with_artifacts: params.optional("includeArtifacts")?.unwrap_or(false),
         })

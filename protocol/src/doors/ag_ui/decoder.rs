@@ -300,7 +300,10 @@ impl RunDecoder {
         let rest = event.without(&["type", "threadId", "runId", "outcome"]).unless_empty();
         parts.extend(rest.map(|rest| AG_UI.raw(&rest.with("type", "RUN_FINISHED"))));
         if outcome.kind() == "cancelled" {
-            return Ok(Outcome::Failed(Failure::lasting("server_error", "the server cancelled its run")));
+            return Ok(Outcome::Failed(Failure::lasting(
+                "server_error",
+                "the AG-UI server cancelled its run before the answer was complete",
+            )));
         }
         let interrupts = outcome.list("interrupts")?;
         if let Some(question) = self.langgraph_question.take().filter(|_| interrupts.is_empty()) {

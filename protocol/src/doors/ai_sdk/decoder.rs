@@ -282,7 +282,9 @@ impl Decoder for StreamDecoder {
             ("reset", "step") if self.has_unfinished_output => {
                 return failed(Failure {
                     retry_in_ms: Some(0),
-                    ..Failure::transient("the server retracted a step that it had already streamed")
+                    ..Failure::transient(
+                        "the AI SDK server retracted output that it had already streamed (a `reset-step` event), so this attempt failed",
+                    )
                 });
             }
             ("reset", "step") => {}

@@ -21,9 +21,9 @@ use crate::base::json::Json;
 use crate::streams::part::Part;
 use crate::tasks::record::Ending;
 
-const NO_SUCH_ROUTE: &str = "only /openai/v1/responses, /openai/v1/chat/completions and /openai/v1/models are available. Listing \
-    and editing items is not supported. To create a conversation, specify its name in a request. To upload \
-    files, use /api/v1/files";
+const NO_SUCH_ROUTE: &str = "this route is not supported: only /openai/v1/responses, /openai/v1/chat/completions and \
+    /openai/v1/models are available. Listing and editing items of a conversation is not supported. To \
+    create a conversation, specify its name in a request. To upload files, use /api/v1/files";
 
 pub const OPENAI: Protocol = Protocol("openai");
 

@@ -182,7 +182,7 @@ impl Failure {
     pub fn malformed(why: &str) -> Self {
         Self::lasting(
             "malformed_response",
-            format!("the server's response does not follow the protocol selected with --protocol: {why}"),
+            format!("the server's response does not follow the protocol selected with `--protocol`: {why}"),
         )
     }
 

@@ -41,7 +41,9 @@ impl ResponseReader {
     fn read_lines(&mut self, parts: &mut Vec<Part>) -> Option<Outcome> {
         loop {
             let Ok(line) = self.lines.next(EVENT_BYTES_MAX.saturating_sub(self.data.len())) else {
-                return Some(Outcome::Failed(Failure::malformed("an event has more than 32 MiB")));
+                return Some(Outcome::Failed(Failure::malformed(
+                    "an event in the server's response has more than 32 MiB, which is the limit",
+                )));
             };
             let line = line.map(|(number, line)| (number, line.to_vec()));
             // Blank lines, which end an event, show only as gaps in the numbers.
@@ -97,11 +99,11 @@ impl ResponseReader {
     pub fn end(mut self, parts: &mut Vec<Part>) -> Outcome {
         self.last_outcome(parts).unwrap_or_else(|| {
             Outcome::Failed(if self.has_other_lines && !self.has_events {
-                Failure::malformed("the response is not an event stream; check the URL and --protocol")
+                Failure::malformed("the response is not an event stream; check the URL and `--protocol`")
             } else {
                 Failure::transient(
-                    "the server's response ended before its last event. If this happens on every request, \
-                    check the URL and --protocol",
+                    "the server's response ended before its last event. If this happens on every \
+                     request, check the URL and `--protocol`",
                 )
             })
         })

@@ -75,8 +75,7 @@ impl<'a> Exchanged<'a> {
                 None => new.push(answer),
                 Some(had) if had.get("value").map(fingerprint) == answer.value.as_ref().map(fingerprint) => {}
                 Some(_) => {
-                    let message =
-                        "one of the questions already has a different answer, which cannot be changed";
+                    let message = "one of these tool calls or approval requests already has a different answer, which cannot be changed";
                     return Err(Refusal::field(ErrorCode::AlreadyAnswered, "input", message));
                 }
             }
@@ -88,12 +87,14 @@ impl<'a> Exchanged<'a> {
     fn continued(&self, place: usize, given: Given) -> Result<Continuation, Refusal> {
         let mut asked = self.rounds.iter().skip(place).take(1).flat_map(|round| &round.asked);
         if asked.any(|asked| self.is_open(asked) && !given.contains_key(&asked.index)) {
-            let message = "must answer every function_call and mcp_approval_request of the previous response";
+            let message =
+                "must answer every `function_call` and `mcp_approval_request` of the previous response";
             return Err(invalid("input", message));
         }
         let answers = self.new_among(given)?;
         if matches!(self.task.status, TaskStatus::Failed | TaskStatus::Cancelled) {
-            let message = "the task is no longer waiting for these answers. Send a new message";
+            let message =
+                "the task is no longer waiting for these tool results or approvals. Send a new message";
             return Err(Refusal::saying(ErrorCode::TaskNotActive, message));
         }
         Ok(Continuation { answers, response: Some(ResponseId { task: self.task.id, number: place + 1 }) })
@@ -192,7 +193,8 @@ impl Request {
         if given.keys().any(|index| asked.iter().all(|asked| asked.index != *index)) {
             return Err(invalid(
                 "input",
-                "must not answer a tool call or approval request that was not in the previous response",
+                "must answer only the tool calls and approval requests of the previous response. \
+                 Remove any other tool results and approvals",
             ));
         }
         let said = self.said();

@@ -52,7 +52,8 @@ pub fn refuses_encrypted_reasoning(failure: &Failure) -> bool {
 }
 
 fn failure(error: &Object) -> Failure {
-    let message = error.string("message").unwrap_or_else(|| "the server's response has failed".into());
+    let message =
+        error.string("message").unwrap_or_else(|| "the server reported that its response has failed".into());
     Failure::of_model(error, message)
 }
 
@@ -144,7 +145,9 @@ impl EventDecoder {
                     && item.text("status") == "incomplete"
                     && item.json("content").as_str() == "[]" =>
             {
-                return Some(Failure::transient("the server retracted text that it had already streamed"));
+                return Some(Failure::transient(
+                    "the server retracted text that it had already streamed, so the answer cannot be used",
+                ));
             }
             "message" => self.whole_message(item, is_streamed, parts),
             "reasoning" => {
@@ -172,7 +175,8 @@ impl EventDecoder {
             }
             kind if FOR_CLIENT.contains(&kind) => {
                 return Some(Failure::malformed(&format!(
-                    "the response contains a {kind}, but only function calls can be relayed"
+                    "the response contains a `{kind}` item for the client to handle, but `muster \
+                     connect` supports only function calls"
                 )));
             }
             _ => self.others.push(RESPONSES.raw(item)),
@@ -253,8 +257,7 @@ impl Decoder for EventDecoder {
             "" => {
                 return Err(invalid(
                     "type",
-                    "is missing. Every event of the Responses API must have a `type` field, so check \
-             the URL and --protocol",
+                    "is missing. Every event of the Responses API must have a `type` field, so check the URL and `--protocol`",
                 ));
             }
             status @ ("completed" | "incomplete" | "failed" | "cancelled") => {

@@ -108,7 +108,7 @@ pub(super) fn reasoning_text(item: &Object) -> String {
 fn read_message(item: &Object) -> Result<Message, Refusal> {
     let role: String = item.required("role")?;
     if !matches!(role.as_str(), "user" | "assistant" | "system" | "developer") {
-        return Err(invalid("role", "must be user, assistant, system or developer"));
+        return Err(invalid("role", "must be `user`, `assistant`, `system` or `developer`"));
     }
     let mut parts = match item.string("content") {
         Some(text) => vec![Part::of_text(text)],
@@ -145,7 +145,10 @@ fn read_content(content: &Object) -> Result<Part, Refusal> {
             Ok(OPENAI.with_extra(file_part(&url, Some(media_type), None), detail))
         }
         "input_file" => read_file(content),
-        _ => Err(invalid("type", "must be input_text, input_image, input_file, output_text or refusal")),
+        _ => Err(invalid(
+            "type",
+            "must be `input_text`, `input_image`, `input_file`, `output_text` or `refusal`",
+        )),
     }
 }
 
@@ -193,7 +196,7 @@ pub(super) fn as_context(messages: &[Message]) -> Result<Vec<Message>, Refusal> 
             sent.parts.iter().filter(|part| part.kind != PartKind::Answer).cloned().collect();
         calls.extend(parts.iter().filter_map(|part| part.string("id")));
         if parts.iter().filter_map(|part| part.string("call")).any(|call| !calls.contains(&call)) {
-            let message = "must match an earlier function_call in `input` or in the previous response";
+            let message = "must match an earlier `function_call` in `input` or in the previous response";
             return Err(invalid(&format!("input[{place}].call_id"), message));
         }
         let role = if sent.role == "tool" { "assistant" } else { &sent.role };

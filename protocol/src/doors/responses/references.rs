@@ -14,7 +14,7 @@ use crate::tasks::record::Task;
 
 /// Each reference may cost a read of a task's whole output.
 const REFERENCES_MAX: usize = 1_000;
-const ADVICE: &str = "send the full items instead of references, for example by setting store: false";
+const ADVICE: &str = "send the full items instead of references, for example by setting `store: false`";
 
 /// A request's input while its references are being replaced.
 pub struct References {

@@ -42,7 +42,10 @@ pub fn no_such_previous() -> Refusal {
 
 #[must_use]
 pub fn no_compaction() -> Refusal {
-    Refusal::invalid("compaction is not supported. Shorten the history in the worker instead")
+    Refusal::invalid(
+        "compaction is not supported: Muster does not summarise a conversation's history. Shorten the \
+        history in your handler instead",
+    )
 }
 
 /// `None` for the entry by which a client says that it takes approval requests.
@@ -83,10 +86,13 @@ impl Request {
         let previous = previous.map(|id| ResponseId::read(&id).ok_or_else(no_such_previous)).transpose()?;
         let conversation = body.string("conversation").or_else(|| body.object("conversation").string("id"));
         if body.has("conversation") && conversation.is_none() {
-            return Err(invalid("conversation", "must be a name, or an object with the name as its id"));
+            return Err(invalid(
+                "conversation",
+                "must be a conversation name, or an object whose `id` field is the conversation name",
+            ));
         }
         if previous.is_some() && conversation.is_some() {
-            return Err(invalid("conversation", "cannot be combined with previous_response_id"));
+            return Err(invalid("conversation", "cannot be combined with `previous_response_id`"));
         }
         Ok(Self {
             model,

@@ -67,7 +67,7 @@ fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
         "wake" => Event::Wake,
         "call" => {
             let args =
-                flat.args.filter(|args| args.as_bytes().starts_with(b"[")).ok_or("args must be a list")?;
+                flat.args.filter(|args| args.as_bytes().starts_with(b"[")).ok_or("`args` must be a list")?;
             Event::AgentCall { from: SmolStr::default(), level, method, args, clone: flat.clone }
         }
         "request" => {
@@ -94,7 +94,7 @@ fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
     let most = sizes.body_bytes_max();
     if event.weight() > most || props.as_ref().is_some_and(|props| props.as_bytes().len() > PROPS_BYTES_MAX) {
         return Err(format!(
-            "a call to another agent can contain at most {most} bytes of data and 1 MiB of props"
+            "a call to another agent can contain at most {most} bytes of data and 1 MiB of `props`"
         ));
     }
     let class = names::class(&flat.class).ok_or(names::CLASS_RULE)?;

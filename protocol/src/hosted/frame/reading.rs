@@ -107,7 +107,9 @@ impl Flat<'_> {
             }
         }
         if self.classes.iter().filter(|class| class.marketplace.is_some()).count() > 1 {
-            return Err("only one class on a host can receive tasks".into());
+            return Err(
+                "only one class on a host can receive tasks, but several classes set `marketplace`".into()
+            );
         }
         let slots = self.slots.unwrap_or(SLOTS_MAX).min(SLOTS_MAX);
         Ok(Hello { classes: self.classes, slots, resume: self.resume.map(|session| (session, self.got)) })
@@ -154,7 +156,7 @@ impl Flat<'_> {
             }
         };
         Ok(FromHost::Tunnel(
-            self.s.ok_or("the field `s` is missing from the frame that the host sent")?,
+            self.s.ok_or("the field `s` (connection number) is missing from the frame that the host sent")?,
             frame,
         ))
     }
@@ -162,14 +164,16 @@ impl Flat<'_> {
     fn pages(&self, most: usize) -> Result<Pages, String> {
         let size = self.size.ok_or("the field `size` is missing from the frame that the host sent")?;
         if size as usize > most {
-            return Err(format!("a database can have at most {most} pages"));
+            return Err(format!(
+                "a hosted agent's SQLite database can have at most {most} pages of 4096 bytes"
+            ));
         }
         let page = |(number, coded): (&u32, &String)| {
             let page = BASE64.decode(coded).ok().filter(|page| page.len() == PAGE_BYTES && *number < size);
             Ok((
                 *number,
                 page.ok_or(
-                    "each page must be 4096 bytes encoded as Base64, and its number must be less than `size`",
+                    "each database page must be 4096 bytes encoded as Base64, with a page number below the frame's `size`",
                 )?,
             ))
         };
@@ -192,7 +196,7 @@ fn read_exactly(text: &str, sizes: Sizes) -> Result<FromHost, String> {
         "tunnel_open" | "tunnel_send" | "tunnel_wait" | "tunnel_close" => return flat.tunnel(text, sizes),
         "ask" => {
             let (question, asked) = (
-                flat.q.ok_or("the field `q` is missing from the frame that the host sent")?,
+                flat.q.ok_or("the field `q` (request id) is missing from the frame that the host sent")?,
                 host_request::read(&without_lone_surrogates(text), sizes),
             );
             if flat.i.is_none() {
@@ -202,13 +206,16 @@ fn read_exactly(text: &str, sizes: Sizes) -> Result<FromHost, String> {
         }
         _ => spoken(&mut flat, sizes)?,
     };
-    Ok(FromHost::Of(flat.i.ok_or("the field `i` is missing from the frame that the host sent")?, spoken))
+    Ok(FromHost::Of(
+        flat.i.ok_or("the field `i` (run id) is missing from the frame that the host sent")?,
+        spoken,
+    ))
 }
 
 fn spoken(flat: &mut Flat<'_>, sizes: Sizes) -> Result<InstanceFrame, String> {
     Ok(match flat.t {
         "connection" => InstanceFrame::Connection(
-            flat.c.ok_or("the field `c` is missing from the frame that the host sent")?,
+            flat.c.ok_or("the field `c` (connection id) is missing from the frame that the host sent")?,
             flat.decision()?,
         ),
         "pages" => InstanceFrame::Pages { pages: flat.pages(sizes.pages_max())?, more: flat.more },
@@ -227,7 +234,9 @@ fn spoken(flat: &mut Flat<'_>, sizes: Sizes) -> Result<InstanceFrame, String> {
             InstanceFrame::State { value: Json::from_raw(value), from: flat.from }
         }
         "close" => InstanceFrame::Close {
-            client: flat.c.ok_or("the field `c` is missing from the frame that the host sent")?,
+            client: flat
+                .c
+                .ok_or("the field `c` (connection id) is missing from the frame that the host sent")?,
             // Agents often forward another socket's close code, which may be a reserved one.
             code: flat.code.filter(|code| may_be_received(*code)).unwrap_or(1000),
             reason: std::mem::take(&mut flat.reason),
@@ -236,12 +245,16 @@ fn spoken(flat: &mut Flat<'_>, sizes: Sizes) -> Result<InstanceFrame, String> {
             // Verbatim: a chunk may end in a high surrogate that pairs with the next chunk.
             let value = flat.value.take().map(|raw| Json::from_trusted_bytes(raw.get().to_owned().into()));
             InstanceFrame::Part {
-                event: flat.n.ok_or("the field `n` is missing from the frame that the host sent")?,
+                event: flat
+                    .n
+                    .ok_or("the field `n` (event number) is missing from the frame that the host sent")?,
                 given: EventOutput { value, ..flat.given()? },
             }
         }
         "done" => InstanceFrame::Done {
-            event: flat.n.ok_or("the field `n` is missing from the frame that the host sent")?,
+            event: flat
+                .n
+                .ok_or("the field `n` (event number) is missing from the frame that the host sent")?,
             result: match flat.error.take() {
                 Some(error) => Err(error),
                 None => Ok(flat.given()?),

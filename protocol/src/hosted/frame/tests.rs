@@ -32,7 +32,7 @@ fn frames_beyond_their_bounds_are_refused() {
         (json!({ "t": "connection", "i": 1, "c": 1, "tags": [large[..257]] }), "256 characters"),
         (json!({ "t": "pages", "i": 1, "size": 2_561 }), "2560 pages"),
         (json!({ "t": "pages", "i": 1, "size": 1, "put": { "0": "AA==" } }), "4096 bytes"),
-        (json!({ "t": "idle" }), "`i` is missing"),
+        (json!({ "t": "idle" }), "`i` (run id) is missing"),
         (json!({ "t": "fly", "i": 1 }), "unknown frame type"),
     ] {
         let error = read(&frame.to_string()).unwrap_err();
@@ -49,7 +49,7 @@ fn a_wrong_question_is_answered_and_ends_no_link() {
     for (fields, problem) in [
         (r#""what":"wake","class":"a/b","name":"x""#, "a class name must"),
         (r#""what":"wake","class":"a","name":"""#, "an agent name must"),
-        (r#""what":"call","class":"a","name":"x","args":{}"#, "args must be a list"),
+        (r#""what":"call","class":"a","name":"x","args":{}"#, "`args` must be a list"),
         (r#""what":"call","class":"a","name":"x","args":[],"level":9"#, "8 levels"),
         (r#""what":"fly""#, "does not support the request type"),
     ] {

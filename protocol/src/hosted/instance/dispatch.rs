@@ -140,9 +140,12 @@ impl Instance {
                     self.refuse(&waiting, Failure::NotRun, client::NEEDS_CREDENTIAL.into());
                 }
                 // The store holds the next one back, unless the running one has replaced or cancelled itself.
-                _ if matches!(waiting.event, Event::Timer(_)) && self.running_timer().is_some() => {
-                    self.refuse(&waiting, Failure::NotRun, "another timer is still running".into())
-                }
+                _ if matches!(waiting.event, Event::Timer(_)) && self.running_timer().is_some() => self
+                    .refuse(
+                        &waiting,
+                        Failure::NotRun,
+                        "this timer must wait, because another timer is still running".into(),
+                    ),
                 _ => self.send(waiting),
             }
         }

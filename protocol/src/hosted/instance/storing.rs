@@ -207,7 +207,7 @@ impl Instance {
             self.refuse(
                 &waiting,
                 Failure::NotRun,
-                "this run was skipped because the timer was changed".into(),
+                "a scheduled run of a timer was skipped because the timer was changed".into(),
             );
         }
     }

@@ -75,7 +75,7 @@ pub fn check(kind: &str, payload: &Json) -> Result<(), Refusal> {
     }
     match kind {
         TASK_HANDOFF if value.get("task_id").is_none() && value.get("task").is_none() => {
-            Err(refuse("payload", "an object with task_id or task"))
+            Err(refuse("payload", "an object with a `task_id` or `task` field"))
         }
         TASK_HANDOFF => match value.get("task") {
             // `price` belongs in the payload. Ignoring it here would create an unpaid task.

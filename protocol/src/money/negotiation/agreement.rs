@@ -168,7 +168,7 @@ impl Document {
     }
 
     fn terms_digest(&self) -> Result<Digest, String> {
-        Digest::parse(&self.terms_sha256).ok_or_else(|| "terms_sha256 is not a SHA-256 hash".to_owned())
+        Digest::parse(&self.terms_sha256).ok_or_else(|| "`terms_sha256` is not a SHA-256 hash".to_owned())
     }
 
     /// What the server signs.
@@ -222,7 +222,7 @@ impl Document {
         }
         let terms = self.terms_digest()?;
         if Digest::of_json(&self.terms).ok() != Some(terms) {
-            return Err("terms_sha256 does not match the hash of the terms".into());
+            return Err("`terms_sha256` does not match the hash of the terms".into());
         }
         for (what, agent, offer) in
             [("client_offer", client, &self.client_offer), ("provider_offer", provider, &self.provider_offer)]
@@ -231,7 +231,7 @@ impl Document {
                 // A side is bound only by what it has signed.
                 if self.accept.agent_id != agent {
                     return Err(format!(
-                        "{what} is missing, and the agent whose offer is missing did not sign the acceptance either"
+                        "`{what}` is missing. An agreement can omit an agent's offer only if that agent signed the acceptance"
                     ));
                 }
                 continue;
@@ -240,7 +240,9 @@ impl Document {
             same_text(what, &offer.statement, &text)?;
             signed(what, &self.key(agent)?, &text, &offer.signature)?;
             if amount_max(self.base_price).is_some_and(|max| offer.amount > max) {
-                return Err(format!("{what} is more than twice the base price"));
+                return Err(format!(
+                    "{what} is more than twice the base price, which is the highest offer that a negotiation allows"
+                ));
             }
         }
         let offered = (
@@ -252,7 +254,9 @@ impl Document {
             (one, None) | (None, one) => one,
         };
         if agreed != Some(self.amount) {
-            return Err("the amount is not the mean of the offers".into());
+            return Err(
+                "the amount is not the mean of the offers that the client and the provider signed".into()
+            );
         }
         let accepter = self.accept.agent_id;
         if accepter != client && accepter != provider {
@@ -261,7 +265,7 @@ impl Document {
         let text = statement::accept(&self.session_id, &accepter, self.amount, offered.0, offered.1, terms);
         same_text("accept", &self.accept.statement, &text)?;
         signed("accept", &self.key(accepter)?, &text, &self.accept.signature)?;
-        let server = PublicKey::parse(&self.server_key).map_err(|_| "server_key is invalid".to_owned())?;
+        let server = PublicKey::parse(&self.server_key).map_err(|_| "`server_key` is invalid".to_owned())?;
         if pinned.is_some_and(|pinned| *pinned != server) {
             return Err("the agreement was signed by another server".into());
         }

@@ -40,7 +40,7 @@ impl OpenRequest {
     pub fn other(&self) -> Result<Option<AgentId>, Refusal> {
         match (self.to_agent_id, self.provider_agent_id) {
             (Some(to), Some(provider)) if to != provider => {
-                let message = "must equal to_agent_id, because both fields identify the other agent";
+                let message = "must equal `to_agent_id`, because both fields identify the other agent";
                 Err(Refusal::field(ErrorCode::InvalidPayload, "provider_agent_id", message))
             }
             (to, provider) => Ok(to.or(provider)),
@@ -71,7 +71,7 @@ impl OpenRequest {
                 Err(_) => Err(refuse("must be a UUID")),
             },
             None if self.signature.is_some() => {
-                Err(refuse("is required, because it is part of the signed statement"))
+                Err(refuse("is required when you send `signature`, because the signed text includes this id"))
             }
             None => Ok(None),
         }

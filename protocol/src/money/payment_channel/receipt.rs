@@ -45,8 +45,7 @@ pub fn check_same_amount(first: Amount, repeat: &SignedTransfer) -> Result<(), R
     Err(Refusal::field(
         ErrorCode::IdempotencyMismatch,
         "key",
-        "is already in use for a transfer with a different amount. Send a new value in the \
-         `key` field",
+        "is already in use as the idempotency key of a transfer with a different amount. Use a new key for a new transfer",
     ))
 }
 

@@ -48,7 +48,7 @@ impl OpenRequest {
             return Err(Refusal::field(
                 ErrorCode::InvalidAmount,
                 "deposit",
-                "the sum of the deposits must be positive and must not overflow",
+                "the sum of `deposit` and `counterparty_deposit` is zero or too large",
             ));
         }
         let channel = Channel {

@@ -56,7 +56,7 @@ impl Drop for Working {
     fn drop(&mut self) {
         if self.sink.close_code() == Some(CloseCode::TooBig) {
             let limit = self.message_bytes_max;
-            self.worker.note_refusal(format!("a message exceeded limits.message_bytes_max ({limit})"));
+            self.worker.note_refusal(format!("a message exceeded `limits.message_bytes_max` ({limit})"));
         }
     }
 }

@@ -90,7 +90,7 @@ fn is_end(name: &str) -> bool {
 impl Listener for Feed {
     fn hear(&self, name: &str, payload: &Json) {
         let Ok(told) = payload.parse::<ChannelEvent>() else {
-            tracing::error!(name, "cannot decode a task channel event from another node");
+            tracing::error!(name, "cannot decode a task event that another node sent");
             return;
         };
         if name == event::OUTPUT_RESTART {
