@@ -240,9 +240,7 @@ impl Document {
             same_text(what, &offer.statement, &text)?;
             signed(what, &self.key(agent)?, &text, &offer.signature)?;
             if amount_max(self.base_price).is_some_and(|max| offer.amount > max) {
-                return Err(format!(
-                    "{what} is more than twice the base price, which is the highest offer that a negotiation allows"
-                ));
+                return Err(format!("{what} is more than twice the base price, which is not allowed"));
             }
         }
         let offered = (
@@ -254,9 +252,7 @@ impl Document {
             (one, None) | (None, one) => one,
         };
         if agreed != Some(self.amount) {
-            return Err(
-                "the amount is not the mean of the offers that the client and the provider signed".into()
-            );
+            return Err("the amount is not the mean of the offers in the agreement".into());
         }
         let accepter = self.accept.agent_id;
         if accepter != client && accepter != provider {
