@@ -138,7 +138,9 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     let app = App::new(&actors, config, operator, nodes, http_metrics, registry, websockets)?;
     let front = Front::new(app.clone()).map_err(std::io::Error::other)?;
     if let Some(listen) = metrics_listen {
-        let socket = bind(&listen).map_err(|error| format!("cannot listen on {listen}: {error}"))?;
+        let socket = bind(&listen).map_err(|error| {
+            format!("cannot listen on {listen}: {error}. Set `http.metrics_listen` to another address")
+        })?;
         runtime::spawn(serve_metrics(app.clone(), socket, stop.clone()));
     }
     if app.nodes.is_some() {
@@ -179,9 +181,9 @@ async fn open_store(config: &Config) -> Result<(Arc<dyn Store>, Arc<dyn FigureSt
     if !store.is_embedded() && has_embedded && opened.is_empty().await? {
         let folder = store.data_dir.display();
         tracing::warn!(
-            "store.url points to an empty PostgreSQL database, so the embedded store in {folder} is not \
-             used. To copy the existing data, stop this node and run: muster store copy --from {folder} \
-             --to store.url"
+            "this node uses the empty PostgreSQL database at `store.url`, and ignores the existing \
+             embedded store in {folder}. To copy the existing data to PostgreSQL, stop this node and \
+             run: muster store copy --from {folder} --to store.url"
         );
     }
     let figures = opened.figures(limits)?;
@@ -196,28 +198,27 @@ pub(crate) fn check(config: &Config) -> Result<(), RunError> {
 
 /// Plain HTTP beyond loopback exposes credentials to eavesdroppers, so it must be allowed explicitly.
 fn check_plaintext(config: &Config, has_tls: bool) -> Result<(), RunError> {
-    let address: SocketAddr = config
-        .http
-        .listen
-        .parse()
-        .map_err(|_| format!("http.listen: {:?} is not ADDR:PORT", config.http.listen))?;
+    let address: SocketAddr = config.http.listen.parse().map_err(|_| {
+        format!(
+            "http.listen: {:?} is not ADDR:PORT. Use an IP address and a port, such as 127.0.0.1:4000",
+            config.http.listen
+        )
+    })?;
     if has_tls || config.http.allow_plaintext || address.ip().is_loopback() {
         return Ok(());
     }
-    Err("http.listen is not a loopback address, and TLS is not configured. Set http.tls_certificate and \
-        http.tls_key. If a proxy terminates TLS, set http.allow_plaintext = true instead"
+    Err("`http.listen` is not a loopback address, and TLS is not configured. Set `http.tls_certificate` \
+         and `http.tls_key`. If a proxy terminates TLS, set `http.allow_plaintext = true` instead"
         .into())
 }
 
 /// A cluster needs a shared store, which the embedded one is not.
 fn check_cluster(config: &Config) -> Result<(), RunError> {
     if config.cluster.is_clustered() && config.store.is_embedded() {
-        return Err(
-            "this node is configured for a cluster (by cluster.listen or cluster.transport), but the \
-             nodes of a cluster cannot share the embedded store (store.data_dir). Set store.url or \
-             MUSTER_STORE_URL to a PostgreSQL database"
-                .into(),
-        );
+        return Err("the nodes of a cluster cannot share the embedded store in `store.data_dir`. Set \
+             `store.url` or MUSTER_STORE_URL to a PostgreSQL database. To run a single node instead, \
+             remove the settings `cluster.listen` and `cluster.transport`"
+            .into());
     }
     Ok(())
 }
@@ -253,8 +254,8 @@ async fn operator(
         if is_guessable {
             tracing::warn!(
                 "the operator token has fewer than 20 characters and could be guessed. Choose a longer \
-                 token. Until you do, an IP address that sends many wrong credentials is temporarily \
-                 blocked from using the operator token"
+                 token. To protect this short token, the node temporarily rejects it from any IP \
+                 address that has sent many wrong credentials"
             );
         }
         return Ok((OperatorToken { hash: secret.hash(), is_guessable }, None));
@@ -345,16 +346,21 @@ impl Node {
             );
         }
         if tokio::time::timeout(LAST_SEEN_TIMEOUT, jobs::record_offline_agents(&app.core, 0)).await.is_err() {
-            tracing::warn!("could not store the last-seen time of every agent");
+            tracing::warn!(
+                "timed out while saving when each agent was last online, so some last-seen times may be \
+                 out of date"
+            );
         }
         if let Err(error) = app.core.news.flush().await {
-            tracing::warn!(%error, "cannot store which events have been delivered, so some events will be delivered again");
+            tracing::warn!(%error, "cannot save the progress of event delivery before shutdown, so some events will be \
+                 delivered again");
         }
         if let Err(error) = app.core.analytics.flush().await {
             tracing::warn!(%error, "cannot store the latest analytics counters");
         }
         if let Err(error) = app.realtime.meters.flush().await {
-            tracing::warn!(%error, "cannot store the latest usage counts of apps");
+            tracing::warn!(%error, "cannot save the apps' latest realtime usage before shutdown, so the reported usage may \
+                 be too low");
         }
         if let Some(traces) = traces {
             let _late = tokio::time::timeout(LAST_TRACES_TIMEOUT, app.core.tasks.traces.export()).await;

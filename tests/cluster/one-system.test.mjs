@@ -744,6 +744,6 @@ describe("the cluster itself", () => {
       { env },
     );
     assert.notEqual(code, 0);
-    assert.match(stdout + stderr, /cannot share the embedded store.*Set store\.url/);
+    assert.match(stdout + stderr, /cannot share the embedded store.*Set `store\.url`/);
   });
 });

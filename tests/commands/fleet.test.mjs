@@ -246,7 +246,7 @@ onNode("fleet commands", [], (world) => {
     const { id, every_ms, late_ms, spread_ms, conversation, task } = JSON.parse(set.stdout);
     assert.deepEqual([every_ms, late_ms, spread_ms, conversation], [5_400_000, 30_000, 1_000, "daily"]);
     assert.deepEqual(task, { capability: "digest", input: { text: "Sum up" }, tags: { org: "acme" } });
-    assert.match((await byName("show")).stderr, /404.*Check the name, --end-user/s);
+    assert.match((await byName("show")).stderr, /404.*Check the schedule's name, and the values of --end-user/s);
     assert.match((await byName("set", "digest", "--cron", "0 25 * * *")).stderr, /hours must be from 0 to 23/);
 
     const started = (await ofEndUser("run")).stdout.trim();

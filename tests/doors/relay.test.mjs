@@ -490,7 +490,7 @@ test("the relay does not start without the capability, or with a header that is 
   const env = { MUSTER_URL: world.server.url, MUSTER_KEY: (await (await world.fleet()).agent()).key };
   for (const [args, said] of [
     [["--capability", "other"], /lacks the capability "other".*--add/],
-    [["--header", "secret"], /^muster: write --header as 'Name: value'\n$/],
+    [["--header", "secret"], /^muster: a header is malformed: write --header as 'Name: value'\n$/],
   ]) {
     const { code, stderr } = await muster(["connect", world.server.url, "--protocol", "openai", ...args], { env });
     assert.equal(code, 1);

@@ -10,7 +10,9 @@ pub fn advice(error: &RequestError) -> Option<&'static str> {
              command."
         }
         RequestError::Unreachable { why, .. } if why.contains("certificate") => {
-            "Use a host name that the certificate lists, and pass its CA with --ca FILE."
+            "The node's TLS certificate was not accepted. In the URL, use a host name that the \
+             certificate lists. If a private CA issued the certificate, pass the CA's certificate with \
+             --ca FILE."
         }
         RequestError::Unreachable { why, .. } if why.contains("the proxy") => {
             "Check HTTP_PROXY, HTTPS_PROXY and ALL_PROXY, or add the node's host to NO_PROXY."

@@ -20,7 +20,7 @@ pub fn verify(file: &Path, server_key: Option<&str>) -> Result<String, RunError>
         let holds = document.verify(pinned.as_ref())?;
         Ok(format!("agreement {} holds:\n- {}", document.id, holds.join("\n- ")))
     });
-    holds.map_err(|broken| format!("the agreement does not hold: {broken}").into())
+    holds.map_err(|broken| format!("the agreement failed verification: {broken}").into())
 }
 
 fn read(file: &Path) -> std::io::Result<String> {

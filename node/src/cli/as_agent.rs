@@ -33,11 +33,12 @@ pub(super) fn as_client(url: Option<String>, ca: Option<&Path>) -> Result<HttpCl
 pub(super) fn with_advice(error: RequestError) -> RunError {
     let advice = match &error {
         RequestError::Refused { status: 401 | 403, .. } => {
-            "Set MUSTER_CLIENT_KEY to an agent key that has the permission and the scope for this \
-             operation."
+            "Set MUSTER_CLIENT_KEY to an agent key that is allowed to perform this operation. Check \
+             that the key has the required scope."
         }
         RequestError::Refused { status: 404, message } if message.starts_with("NOT_FOUND") => {
-            "Check the id or DID: `muster discover` shows the agents that MUSTER_CLIENT_KEY can see."
+            "Check the id or DID: `muster discover` lists the agents that are visible with the key in \
+             MUSTER_CLIENT_KEY."
         }
         _ => return error.into(),
     };

@@ -109,7 +109,11 @@ pub(super) async fn mark_restored(config: &Config) -> Result<(), RunError> {
         }
         None => {
             let folder = store.data_dir.display();
-            return Err(format!("there is no store in {folder}: set store.url or store.data_dir").into());
+            return Err(format!(
+                "there is no store in {folder}. Set `store.data_dir` to the node's data folder, or set \
+                 `store.url` to its PostgreSQL database"
+            )
+            .into());
         }
     };
     let opened = opened.map_err(backup::problem)?;
@@ -124,7 +128,7 @@ fn folder(config: &Config) -> Result<&Path, RunError> {
     if config.store.is_embedded() {
         return Ok(&config.store.data_dir);
     }
-    Err("this command supports only the embedded store, but store.url is set. For PostgreSQL, use pg_dump \
-         and pg_restore, or base backups with WAL archiving."
+    Err("this command supports only the embedded store, but `store.url` is set. For PostgreSQL, use \
+         pg_dump and pg_restore, or base backups with WAL archiving."
         .into())
 }

@@ -168,7 +168,8 @@ impl Bench {
         };
         if let Err(error) = cleaned.await {
             output::note(&format!(
-                "Cleanup failed ({error}). Run `muster agents {}` to list the agents that were left behind.",
+                "The benchmark could not clean up after itself ({error}). Run `muster agents {}` to \
+                 list the agents that were left behind.",
                 self.name
             ));
         }
@@ -274,7 +275,10 @@ impl Bench {
                     Ok(Ok(read)) if read["seq"] == seq && read["content"] == chunk["content"] => {
                         Ok(elapsed_us())
                     }
-                    _ => Err(RunError::from(format!("chunk {seq} of task {task} did not reach its reader"))),
+                    _ => Err(RunError::from(format!(
+                        "the benchmark wrote chunk {seq} to the stream of task {task}, but did not \
+                         receive that chunk when reading the stream"
+                    ))),
                 }
             };
             samples.push(tokio::try_join!(acknowledged, delivered)?);

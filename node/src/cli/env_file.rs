@@ -35,7 +35,8 @@ impl EnvFile {
         // Reading a named pipe could wait for ever.
         if fs::metadata(ENV_FILE).is_ok_and(|metadata| !metadata.is_file()) {
             return Err(named(io::Error::other(
-                "is not a regular file. Run this command in another folder.",
+                "is not a regular file, so Muster cannot save its keys there. Run this command in \
+                 another folder.",
             )));
         }
         let stored = match fs::read(ENV_FILE) {

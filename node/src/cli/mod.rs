@@ -439,7 +439,8 @@ pub(crate) async fn asked_to_stop() {
             }
         }
         Err(error) => {
-            tracing::warn!(%error, "SIGTERM is not handled");
+            tracing::warn!(%error, "cannot install a handler for SIGTERM. To shut this process down gracefully, use Ctrl-C \
+                 (SIGINT)");
             let _interrupted = interrupted.await;
         }
     }

@@ -19,8 +19,8 @@ pub fn hand_over(token: &Secret, folder: &Path) -> String {
     match keep(token, folder) {
         Ok(()) => format!("operator token: in {}, which only this user may read", path.display()),
         Err(error) => format!(
-            "operator token: the new token could not be saved in {} ({error}), and is lost. Choose \
-             another token, set MUSTER_ADMIN_TOKEN to it, and restart the node.",
+            "operator token: the node generated a token, but could not save it in {} ({error}). Set \
+             MUSTER_ADMIN_TOKEN to a token of your choice, and restart the node.",
             path.display()
         ),
     }

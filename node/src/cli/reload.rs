@@ -138,8 +138,7 @@ impl Worker {
             .spawn()
             .map_err(|error| format!("cannot start {}: {error}", Path::new(program).display()))?;
         let group = child.id().and_then(|id| Pid::from_raw(id.cast_signed())).ok_or(
-            "the worker has no process id, so `muster watch` cannot manage the worker. Run \
-             the command again",
+            "`muster watch` started the worker, but could not get its process id. Run the command again",
         )?;
         Ok(Self { child, group })
     }

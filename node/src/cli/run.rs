@@ -165,7 +165,11 @@ impl Reader {
     fn print(&mut self, seq: u64, text: String) -> Result<(), RunError> {
         self.printer.add(&text);
         self.texts.push((seq, text));
-        if self.printer.flush() { Ok(()) } else { Err("standard output is closed".into()) }
+        if self.printer.flush() {
+            Ok(())
+        } else {
+            Err("cannot print the task's output, because standard output is closed".into())
+        }
     }
 
     fn restart(&mut self, keep_seq: u64) -> Result<(), RunError> {

@@ -156,8 +156,8 @@ impl Named {
                  the required scope."
             }
             RequestError::Refused { status: 404, message } if message.starts_with("NOT_FOUND") => {
-                "Check the name, --end-user and MUSTER_CLIENT_KEY. You can also find the schedule with \
-                 `muster schedules` and pass its id with --id."
+                "Check the schedule's name, and the values of --end-user and MUSTER_CLIENT_KEY. You can \
+                 also find the schedule with `muster schedules` and pass its id with --id."
             }
             _ => return Err(error.into()),
         };
@@ -173,7 +173,10 @@ impl Target {
             return Ok(client.send(method, &format!("/api/v1/admin/schedules/{id}{suffix}"), body).await?);
         }
         let client = as_client(server.url, server.ca.as_deref()).map_err(|error| {
-            format!("{error} To authenticate with a user token or the operator token instead, use --id.")
+            format!(
+                "{error} Alternatively, select the schedule with --id, which works with a user token or \
+                 the operator token."
+            )
         })?;
         let named =
             Named { client, name: name.ok_or("no schedule was specified. Pass a name or --id.")?, end_user };

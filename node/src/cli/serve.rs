@@ -75,7 +75,8 @@ pub(super) async fn until_stopped(node: Node, stop: impl Future<Output = ()>) ->
         () = stop => {
             tokio::select! {
                 () = node.drain() => Ok(()),
-                () = asked_to_stop() => Err("second stop signal: exiting immediately".into()),
+                () = asked_to_stop() => Err("received a second stop signal: exiting immediately, without waiting for the node \
+                     to drain".into()),
             }
         }
     }

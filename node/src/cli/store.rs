@@ -154,14 +154,14 @@ async fn index(config: &Config) -> Result<(), RunError> {
     print(if exist.map_err(problem)? {
         "The store has all its indexes."
     } else {
-        "A node is building the indexes."
+        "A node is building the indexes. Run this command again later to check whether it has finished."
     });
     Ok(())
 }
 
 async fn copy_store(from: &str, to: &str, config: &Config) -> Result<(), RunError> {
     if from == to {
-        return Err("--from and --to refer to the same store. Pass an empty store to --to.".into());
+        return Err("--from and --to refer to the same store. Set --to to a different, empty store.".into());
     }
     let from = location("--from", from, config)?;
     let to = location("--to", to, config)?;

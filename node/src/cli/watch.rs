@@ -64,7 +64,13 @@ pub(super) async fn run(
     if json && (printer.has_written || ended.is_none()) {
         output::write(if printer.has_written { "\n]\n" } else { "[]\n" });
     }
-    ended.unwrap_or_else(|| Err(format!("stopped watching; continue with --after {position}").into()))
+    ended.unwrap_or_else(|| {
+        Err(format!(
+            "stopped watching the task. To resume the output where it stopped, run the command again with \
+         --after {position}"
+        )
+        .into())
+    })
 }
 
 async fn follow(
@@ -107,8 +113,8 @@ async fn follow(
                         // A pipe would get both attempts, with nothing to tell them apart.
                         return Err(format!(
                             "a new attempt of the task started over, so the text printed so far is out \
-                             of date. Discard this output, and get the new output with --after \
-                             {position}"
+                             of date. Discard that text. To get the new output, run the command again \
+                             with --after {position}"
                         )
                         .into());
                     }
@@ -128,7 +134,8 @@ async fn follow(
         tokio::time::sleep(PAUSE_MAX.min(PAUSE_STEP * failures)).await;
     }
     Err(format!(
-        "the node is still unavailable; once `muster ready` succeeds, continue with --after {position}"
+        "the node is still unavailable. Wait until `muster ready` succeeds, then run this command again \
+         with --after {position}"
     )
     .into())
 }

@@ -30,7 +30,7 @@ use crate::sse::Events;
 /// Time for a response's head, and again for its body. A node answers sooner even while its store is down.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const RESPONSE_BYTES_MAX: usize = 16 * MIB;
-pub const NOT_MUSTER: &str = "not a response of Muster's API";
+pub const NOT_MUSTER: &str = "the response did not come from Muster's API";
 
 #[derive(Debug)]
 pub enum RequestError {
@@ -98,7 +98,11 @@ impl HttpClient {
     }
 
     fn without_key(url: &str) -> Result<Self, Error> {
-        let invalid = || Error::new("Muster's URL must look like http://HOST:PORT (or https, ws, wss)");
+        let invalid = || {
+            Error::new(
+                "Muster's URL must look like http://HOST:PORT. The scheme can also be https, ws or wss",
+            )
+        };
         let url: Uri = url.trim().parse().map_err(|_| invalid())?;
         let (scheme, roots) = match url.scheme_str() {
             Some("http" | "ws") => ("http", RootCertStore::empty()),

@@ -178,7 +178,10 @@ impl Join {
         let reply = self.topic.push(event, &payload.to_string());
         let described = format!("{event} on {}", self.topic.name);
         async move {
-            let reply = timeout(REPLY_TIMEOUT, reply).await.map_err(|_| "no reply")?.map_err(|_| GONE)?;
+            let reply = timeout(REPLY_TIMEOUT, reply)
+                .await
+                .map_err(|_| "no reply from Muster before the timeout")?
+                .map_err(|_| GONE)?;
             if reply["status"] == "ok" {
                 return Ok(reply["response"].clone());
             }

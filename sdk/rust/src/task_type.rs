@@ -145,8 +145,8 @@ pub(crate) fn as_scheduled_input(input: Value, is_typed: bool, has_options: bool
         return Ok(Value::String(input.to_string()));
     }
     if has_options && !input.is_string() && !is_text(&input) {
-        let message = "this schedule sends its input to a conversation, where `options` can only accompany text. \
-             Pass a string as the input, use a TaskType as the target, or call without_conversation()";
+        let message = "a schedule that runs in a conversation supports `options` only if its input is text. Pass \
+             a string as the input, use a `TaskType` as the target, or call without_conversation()";
         return Err(Error::coded("invalid_payload", message));
     }
     Ok(input)

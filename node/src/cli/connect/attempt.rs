@@ -84,7 +84,8 @@ fn refused(error: Error) -> Failure {
 fn silent(idle: Duration) -> Failure {
     let seconds = idle.as_secs();
     Failure::transient(format!(
-        "the server has sent nothing for {seconds} s; if it needs longer, raise --idle-timeout"
+        "the server has sent nothing for {seconds} s. If your server needs more time to respond, run \
+         `muster connect` with a higher --idle-timeout"
     ))
 }
 
@@ -111,7 +112,8 @@ impl Attempt {
         let mut earlier = self.claim.last_turns(self.relay.history).await.map_err(refused)?;
         let turn: Turn = earlier.pop().ok_or_else(|| {
             Failure::transient(
-                "cannot read the task's input, because Muster returned an empty history for the task",
+                "`muster connect` cannot read the task's input. It requested the task's history, which \
+                 should include the input, but Muster returned an empty list",
             )
         })?;
         let thread = task["conversation_id"].as_str().map_or_else(|| turn.id.to_string(), str::to_owned);

@@ -104,7 +104,7 @@ fn server_url(text: &str) -> Result<Uri, &'static str> {
 /// The error does not repeat the header, which may hold a secret.
 fn header(text: &str) -> Result<(HeaderName, HeaderValue), &'static str> {
     let read = |(name, value): (&str, &str)| Some((name.trim().parse().ok()?, value.trim().parse().ok()?));
-    text.split_once([':', '=']).and_then(read).ok_or("write --header as 'Name: value'")
+    text.split_once([':', '=']).and_then(read).ok_or("a header is malformed: write --header as 'Name: value'")
 }
 
 struct Relay {
@@ -154,15 +154,16 @@ pub(super) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
     let own: Vec<String> = serde_json::from_value(worker.agent().await?["capabilities"].take())?;
     if let Some(lacking) = capability.iter().find(|wanted| !add && !has(&own, wanted)) {
         return Err(format!(
-            "the agent for MUSTER_KEY lacks the capability \"{lacking}\". Check the name, or add the \
-             capability with --add."
+            "the agent whose key is in MUSTER_KEY lacks the capability \"{lacking}\". Check the name, \
+             or add the capability with --add."
         )
         .into());
     }
     let served = if capability.is_empty() { own } else { capability };
     if served.is_empty() {
         return Err(
-            "the agent for MUSTER_KEY has no capability. Add a capability with --capability NAME --add."
+            "the agent whose key is in MUSTER_KEY has no capability. Add a capability with --capability \
+             NAME --add."
                 .into(),
         );
     }

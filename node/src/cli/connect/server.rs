@@ -68,7 +68,12 @@ impl Server {
         let fetched =
             timeout(DOCUMENT_WITHIN, self.send(Method::GET, self.at(path), &HeaderMap::new(), Bytes::new()))
                 .await;
-        match fetched.map_err(|_| Failure::transient("the request for the server's agent card timed out"))? {
+        match fetched.map_err(|_| {
+            Failure::transient(
+                "the request for the A2A server's agent card (the JSON document that describes the agent) \
+             timed out. Check that the server is responding",
+            )
+        })? {
             Ok(body) => Ok(serde_json::from_slice(&document(body).await?).ok().as_ref().map(Interface::of)),
             Err(failure) if failure.retry => Err(failure),
             Err(_) => Ok(None),
@@ -171,6 +176,9 @@ async fn document(body: ResponseBody) -> Result<Bytes, Failure> {
         Ok(Err(error)) => {
             Err(Failure::transient(format!("the server's response broke off: {}", with_causes(&*error))))
         }
-        Err(_) => Err(Failure::transient("the server's response did not end in time")),
+        Err(_) => Err(Failure::transient(
+            "the server started to respond, but `muster connect` timed out while waiting for the rest \
+             of the response",
+        )),
     }
 }

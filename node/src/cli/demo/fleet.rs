@@ -97,7 +97,7 @@ async fn show_presence(client: &HttpClient) -> Result<(), RunError> {
     let mut discovery = Join::open(client, "/socket", "agents:discovery").await?;
     let state = discovery.wait_for("presence_state").await?;
     let Some(entries) = state.as_object() else {
-        return Err("the demo expected presence_state to be a JSON object".into());
+        return Err("the demo expected the `presence_state` event to contain a JSON object".into());
     };
     for entry in entries.values() {
         let meta = &entry["metas"][0];

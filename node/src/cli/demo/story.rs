@@ -202,7 +202,11 @@ impl Narrator {
         self.seen.pieces.retain(|(seq, _)| *seq <= keep_seq);
         let kept = self.seen.article();
         if kept != ARTICLE[0] {
-            return Err(format!("the demo expected the stream to keep the first sentence after worker A was killed, but found {kept:?}").into());
+            return Err(format!(
+                "the demo failed a check: after worker A was killed, the stream should still contain \
+                 the article's first sentence, but it contains {kept:?}"
+            )
+            .into());
         }
         self.seen.was_taken_over = true;
         say("6. Worker B takes over, and repeats only the unfinished sentence:");

@@ -68,7 +68,9 @@ pub async fn run(name: &str) -> Result<(), RunError> {
 /// Finds a writer, negotiates a price and hires the writer. The data parts report this progress to the client.
 async fn plan(task: Task) -> muster_agents::Result<Value> {
     let writers = task.discover(WRITE).online().await?;
-    let Some(writer) = writers.first() else { return Err(Error::fatal("no writer is online")) };
+    let Some(writer) = writers.first() else {
+        return Err(Error::fatal("the demo cannot hire its Writer agent, because that agent is not online"));
+    };
     task.part(json!({ "type": "data", "name": "discovered", "data": { "name": writer.name } })).await?;
     let deal = task.negotiate(writer, OFFER).limit("3").await?;
     let prices = json!({ "asked": writer.base_price, "offered": OFFER, "agreed": deal.amount });

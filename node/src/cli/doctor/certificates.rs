@@ -57,8 +57,9 @@ fn remaining_ms(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<i64
     let (name, provider) = (certificate.display(), provider());
     let chain = certificates(certificate)?;
     let secret = PrivateKeyDer::from_pem_file(key).map_err(|error| format!("{}: {error}", key.display()))?;
-    let pair = CertifiedKey::from_der(chain, secret, &provider)
-        .map_err(|error| format!("{name} does not match {}: {error}", key.display()))?;
+    let pair = CertifiedKey::from_der(chain, secret, &provider).map_err(|error| {
+        format!("the certificate {name} does not match the private key in {}: {error}", key.display())
+    })?;
     let leaf = ParsedCertificate::try_from(pair.end_entity_cert()?)?;
     let roots = ca.map_or_else(|| Ok(RootCertStore::empty()), trusted)?;
     let verify_at = |ms: u64| {
@@ -76,11 +77,13 @@ fn remaining_ms(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<i64
     let remaining_ms = i64::try_from(not_after.as_secs())? * 1_000 - now.unix_ms();
     match verify_at(now.unix_ms_unsigned()) {
         Err(Error::InvalidCertificate(CertificateError::NotValidYetContext { .. })) => {
-            Err(format!("{name} is not valid yet, according to this machine's clock").into())
+            Err(format!("the certificate {name} is not valid yet, according to this machine's clock").into())
         }
-        Err(error) if ca.is_some() && remaining_ms >= 0 => {
-            Err(format!("{name} is not valid under cluster.ca: {error}").into())
-        }
+        Err(error) if ca.is_some() && remaining_ms >= 0 => Err(format!(
+            "the certificate {name} could not be verified with the CA certificate in `cluster.ca`: \
+                 {error}"
+        )
+        .into()),
         _ => Ok(remaining_ms),
     }
 }

@@ -196,10 +196,14 @@ fn descriptors(config: &Config, report: &mut Report) {
 fn io_uring(config: &Config, report: &mut Report) {
     match config.http.io_uring.then(muster_uring::probe) {
         Some(Ok(())) => report.ok("io_uring", "available, so one system call can send to many WebSockets"),
-        Some(Err(error)) => {
-            report.skip("io_uring", &format!("not available, so broadcasts use more CPU: {error}"))
-        }
-        None => report.skip("io_uring", "turned off by http.io_uring"),
+        Some(Err(error)) => report.skip(
+            "io_uring",
+            &format!(
+                "not available on this machine, so sending a message to many WebSockets uses more CPU: \
+                 {error}"
+            ),
+        ),
+        None => report.skip("io_uring", "turned off by the setting `http.io_uring`"),
     }
 }
 

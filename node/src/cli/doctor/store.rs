@@ -52,10 +52,11 @@ async fn rows(settings: &postgres::Settings<'_>, report: &mut Report) {
         tokio::time::timeout(READ_TIME_MAX, Box::pin(postgres::inspect::damage(settings, &mut found))).await;
     match read {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => {
-            report.skip(CHECK, &format!("the store's rows were not checked: {}", problem(error)))
+        Ok(Err(error)) => report
+            .skip(CHECK, &format!("the store could not be checked for damaged rows: {}", problem(error))),
+        Err(_) => {
+            report.skip(CHECK, "the check for damaged rows was stopped, because it took more than a minute")
         }
-        Err(_) => report.skip(CHECK, "the check of the store's rows did not finish within a minute"),
     }
     if let Some(damage) = describe(&found) {
         report.fail(CHECK, format!("the store has {damage}"), DAMAGE_ADVICE);
@@ -68,7 +69,7 @@ fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
     if server.encoding != "UTF8" {
         report.fail(
             CHECK,
-            format!("the encoding is {}", server.encoding),
+            format!("the database's encoding is {}, but Muster requires UTF8", server.encoding),
             "Create the database with ENCODING 'UTF8'.",
         );
     }

@@ -56,8 +56,8 @@ impl Client {
             return Err(Error::coded(
                 "invalid_payload",
                 format!(
-                    "{name} is not a filter of questions(). The valid filters are capability, user, tags, \
-                 created_after and created_before"
+                    "{name} is not a filter of questions(). The valid filters are `capability`, `user`, \
+                     `tags`, `created_after` and `created_before`"
                 ),
             ));
         }

@@ -37,8 +37,12 @@ impl<'a> Transfers<'a> {
 
     /// Of a file as [`Self::metadata`] gives it.
     pub fn content(self, file: &File) -> Result<FileStream> {
-        let size =
-            file.size.ok_or_else(|| Error::coded("invalid_response", "the file's metadata has no size"))?;
+        let size = file.size.ok_or_else(|| {
+            Error::coded(
+                "invalid_response",
+                "cannot download the file, because Muster's response does not include the file's size",
+            )
+        })?;
         Ok(FileStream::stored(self.api.clone(), self.path(stored_id(file)?, ""), size))
     }
 

@@ -154,7 +154,7 @@ pub trait Agent: Send + Sync + Sized + 'static {
         task: &Task,
         out: &TaskStream,
     ) -> impl Future<Output = Result<Value>> + Send {
-        ready(Err(Error::new("This agent does not accept tasks, because it does not implement on_task")))
+        ready(Err(Error::new("This agent does not accept tasks, because it does not implement `on_task`")))
     }
 
     /// Receives the other events for the host's agent account, such as `new_message`. If this hook fails, the

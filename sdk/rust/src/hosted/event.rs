@@ -118,7 +118,12 @@ async fn run_hook<A: Agent>(
             agent.on_timer(context, &Timer { attempt: frame.attempt, ..frame.entry.read()? }).await?
         }
         ("notice", ..) => agent.on_notice(context, &frame.event, frame.payload.read()?).await?,
-        _ => return Ok(done.with("error", "this host does not support the event: upgrade muster-agents")),
+        _ => {
+            return Ok(done.with(
+                "error",
+                "this host does not support the event that Muster sent: upgrade the `muster-agents` crate",
+            ));
+        }
     }
     Ok(done)
 }
@@ -129,6 +134,6 @@ async fn report<A: Agent>(agent: &A, context: &Context<A>, error: &Error) {
         Ok(())
     });
     if let Err(panic) = reported.await {
-        context.log(format_args!("{error}. While handling that error, on_error {panic}"));
+        context.log(format_args!("{error}. While handling that error, the agent's on_error {panic}"));
     }
 }

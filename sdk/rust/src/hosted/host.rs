@@ -140,7 +140,8 @@ impl Host {
         }
         tokio::select! {
             drained = running.drain() => drained,
-            () = signals.next() => Err(Error::new("the host was interrupted while draining its work")),
+            () = signals.next() => Err(Error::new("the host was interrupted by a second stop signal before it had finished its current \
+                 work")),
         }
     }
 

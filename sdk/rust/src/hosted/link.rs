@@ -131,7 +131,10 @@ impl Link {
         let count = got.checked_sub(queue.acknowledged).and_then(|count| usize::try_from(count).ok());
         let count = count.filter(|count| *count <= queue.written);
         let count = count.ok_or_else(|| {
-            Error::new("Muster acknowledged a number of frames that does not match the number this host sent")
+            Error::new(
+                "protocol error: Muster's count of the messages received from this host does not match \
+                 the count that the host sent",
+            )
         })?;
         let bytes: usize = queue.frames.drain(..count).map(|frame| frame.len()).sum();
         queue.acknowledged = got;

@@ -141,7 +141,10 @@ impl Outlet {
 }
 
 pub fn stopped() -> Error {
-    Error::new("the instance no longer runs in this host")
+    Error::new(
+        "the instance no longer runs in this host, because the instance was stopped or has moved to \
+         another host",
+    )
 }
 
 /// A guard that keeps an instance in memory until the guard is dropped. It does not delay the shutdown of the host.

@@ -78,10 +78,15 @@ impl Runner {
                 _ if self.drain.is_cancelled() => return Ok(()),
                 Ok(socket) => {
                     opened = Some(socket);
-                    Error::new("the server ended the previous session")
+                    Error::new(
+                        "the host reconnected, but the server had already ended the host's previous \
+                         session",
+                    )
                 }
                 Err(Ended::Lost(error) | Ended::Cut(error)) => error,
-                Err(Ended::Closed(code, reason)) => Error::new(format_args!("closed with {code} {reason}")),
+                Err(Ended::Closed(code, reason)) => {
+                    Error::new(format_args!("the WebSocket was closed with {code} {reason}"))
+                }
             };
             // An outage is one line, not one for each attempt.
             if last_error.as_ref() != Some(&error) {

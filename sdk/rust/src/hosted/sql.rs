@@ -109,7 +109,10 @@ impl Database {
     /// Brings the image up to date, and gives the frames that do the same for Muster.
     fn changed_pages(&mut self, connection: &mut Connection, outlet: &Outlet) -> Result<Vec<Bytes>> {
         if !connection.is_autocommit() {
-            return Err(Error::new("the transaction could not be ended"));
+            return Err(Error::new(
+                "the SQLite transaction of this sql() call could not be committed or rolled back, so \
+                 its changes were discarded",
+            ));
         }
         let file = connection.serialize(MAIN_DB)?;
         limits::check("the database", file.len(), outlet.link.sizes().database_bytes_max)?;

@@ -99,7 +99,7 @@ impl<A: Agent> Context<A> {
 pub fn load<A: Agent>(agent: &A, outlet: &Outlet, stored: &Json) -> Result<A::State> {
     if stored.is_present() {
         return stored.read().map_err(|error| {
-            Error::new(format_args!("the stored state does not match the State type: {error}"))
+            Error::new(format_args!("the stored state does not match the agent's `State` type: {error}"))
         });
     }
     let Some(initial) = agent.initial_state() else { return Ok(A::State::default()) };
@@ -112,7 +112,10 @@ fn encode<A: Agent>(state: &A::State, outlet: &Outlet) -> Result<Json> {
     limits::check("the state", json.text().len(), outlet.link.sizes().message_bytes_max)?;
     // NaN, for one, is written as `null`. Once stored, it would keep the instance from ever starting again.
     json.read::<A::State>().map_err(|error| {
-        Error::new(format_args!("the new state cannot be deserialized from its own JSON: {error}"))
+        Error::new(format_args!(
+            "the new state was not saved, because it cannot be deserialized from JSON again. Check for \
+             values that JSON cannot represent, such as NaN: {error}"
+        ))
     })?;
     Ok(json)
 }

@@ -262,9 +262,12 @@ impl Attempt {
     pub async fn write(&self, part: Value) -> Result {
         match self.write_in(&self.scope()?, part.into()).await {
             // The result of a spawned task is easily ignored, and the answer would then silently lack this output.
-            Err(error) if error.is_fatal() && PLACE.try_with(|_| ()).is_err() => Err(self.fail_with(Error::fatal(format!(
-                "{error}. A spawned task or thread is not part of the step that started it: use join! or task.run_blocking()"
-            )))),
+            Err(error) if error.is_fatal() && PLACE.try_with(|_| ()).is_err() => {
+                Err(self.fail_with(Error::fatal(format!(
+                    "{error}. A spawned Tokio task or thread does not belong to the step that spawned it. \
+                 To write output from concurrent code inside a step, use join! or task.run_blocking()"
+                ))))
+            }
             written => written,
         }
     }
@@ -288,10 +291,11 @@ impl Attempt {
             return;
         }
         names.truncate(10);
-        let advice =
-            "If you renamed a step, set `formerly` to its former name. Otherwise the step runs again.";
+        let advice = "If you renamed a step, pass its old name in the step's `formerly` option. Without that \
+             option, the renamed step runs again.";
         (self.log)(&format!(
-            "task {}: the replay did not reach the recorded operations '{}'. {advice}",
+            "task {}: the replay did not reach the recorded operations '{}', which the handler ran in \
+             an earlier attempt. {advice}",
             self.id(),
             names.join("', '")
         ));
@@ -323,7 +327,11 @@ impl Attempt {
 /// A thread can outlive its step, and must not write into whatever runs next.
 fn check_awaited() -> Result {
     if ABANDONED.try_with(CancellationToken::is_cancelled).unwrap_or(false) {
-        return Err(Error::coded("claim_lost", "the step that started this thread has ended"));
+        return Err(Error::coded(
+            "claim_lost",
+            "this thread can no longer use the task, because the step that started this thread has \
+             ended",
+        ));
     }
     Ok(())
 }

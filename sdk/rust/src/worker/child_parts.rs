@@ -127,9 +127,10 @@ impl ChildParts {
 
     fn unreadable(&self, code: &'static str, why: &str) -> Result {
         let message = format!(
-            "the output of the child task {} cannot be relayed, because its stream has {why}. To reuse \
-             the child's result, remove `stream` from the call and retry this task. To run and pay for a \
-             new child task instead, set the retry's `from` option to the step number of the call",
+            "the output of the child task {} cannot be copied to this task's stream, because the \
+             child's stream has {why}. To use the child's result without its output, remove the \
+             `stream` option from task.call() and retry this task. To run the child again (and pay \
+             again), retry this task with the `from` option set to the step number of that call",
             self.child
         );
         Err(Error::coded(code, message))

@@ -62,7 +62,7 @@ impl Task {
     /// ```
     pub fn defer(&self, capability: &str, input: impl Serialize) -> Defer {
         let input = serde_json::to_value(input)
-            .map_err(|error| Error::fatal(format!("a cleanup's input must be JSON: {error}")))
+            .map_err(|error| Error::fatal(format!("a cleanup's input must be JSON-serializable: {error}")))
             .and_then(|input| checked_depth("a cleanup's input", input));
         Defer {
             task: self.clone(),
@@ -145,8 +145,8 @@ fn warn_if_withdrawn(attempt: &Attempt, capability: &str, id: &str) -> Result {
     if is_withdrawn && scope != ROOT {
         (attempt.log)(&format!(
             "task {}: the cleanup '{capability}' will not run, because an earlier run of this step \
-             withdrew it with withdraw(). Call defer() and withdraw() outside the step, so that the \
-             cleanup stays registered when the step is retried.",
+                 withdrew it. Calling defer() again does not restore a withdrawn cleanup. Call defer() and \
+                 withdraw() outside the step.",
             attempt.id()
         ));
     }

@@ -30,7 +30,8 @@ pub fn deal_event(id: &str) -> String {
 }
 
 fn to_json(payload: impl Serialize) -> Result<Value> {
-    serde_json::to_value(payload).map_err(|error| Error::fatal(format!("a message must be JSON: {error}")))
+    serde_json::to_value(payload)
+        .map_err(|error| Error::fatal(format!("a message must be JSON-serializable: {error}")))
 }
 
 impl Task {
@@ -109,8 +110,8 @@ async fn publish(task: &Task, channel: &str, data: Value) -> Result {
     match published {
         Err(error) if error.code() == Some("unauthorized") => {
             let advice = format!(
-                "Only an agent that is bound to an app can publish to channels. Bind this agent to an app \
-                 with `muster app bind APP {}`.",
+                "An agent can publish to an app's realtime channels only if it is bound (linked) to \
+                 that app. Bind this agent to an app with `muster app bind APP {}`.",
                 task.0.agent.id
             );
             Err(Error::coded("unauthorized", format!("{advice} The server responded: {error}")))

@@ -14,9 +14,8 @@ pub fn check_language(page: &Value) -> Result {
     let mut languages = records.filter_map(|record| record["state"]["language"].as_str());
     let Some(language) = languages.find(|language| *language != LANGUAGE) else { return Ok(()) };
     Err(Error::diverged(format!(
-        "this task's steps were recorded in another language ({language}), so the {LANGUAGE} \
-         library cannot replay them. Retry the task with a {language} worker, and give the \
-         handler that you rewrote in this language a new version, so that it does not claim \
-         old tasks"
+        "this task's steps were recorded in another language ({language}), so the {LANGUAGE} library \
+         cannot replay them. Retry the task with a {language} worker. To stop the {LANGUAGE} handler \
+         from claiming such tasks, give that handler a new version"
     )))
 }

@@ -191,7 +191,8 @@ impl Worker {
     {
         let handler: Handler = Arc::new(move |task| {
             let running = handler(task);
-            let not_json = |error| Error::fatal(format!("the handler's result must be JSON: {error}"));
+            let not_json =
+                |error| Error::fatal(format!("the handler's result must be JSON-serializable: {error}"));
             Box::pin(async move { serde_json::to_value(running.await?).map_err(not_json) })
         });
         self.handlers.push((capability.to_owned(), options, handler));

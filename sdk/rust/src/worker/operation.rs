@@ -106,8 +106,9 @@ impl Operation {
             .flatten()
         {
             (attempt.log)(&format!(
-                "task {}: step '{name}' wrote too much output to store. This retry reuses the step's \
-                 result, but cannot stream the step's output again",
+                "task {}: step '{name}' wrote too much output to store when it first ran. This retry \
+                 reuses the step's return value, but the step's output will be missing from the retry's \
+                 stream",
                 attempt.id()
             ));
         }

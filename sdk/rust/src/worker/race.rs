@@ -95,8 +95,8 @@ async fn first_of<T: Serialize>(
         branches = vec![branches.swap_remove(winner)];
     } else if race.earlier == Some(Status::Completed) {
         let message = format!(
-            "the race '{}' no longer has the branch '{}', which finished first in an earlier attempt. \
-             The replay needs that branch, so add it back to task.race()",
+            "the race '{}' no longer has the branch '{}' in your code. That branch won the race in an \
+             earlier attempt, so the replay needs it. Add the branch back to task.race()",
             race.key,
             race.value()?
         );

@@ -36,7 +36,10 @@ fn answers_offers((name, options, _): &Entry) -> bool {
 pub fn expand(entry: &Entry) -> Result<Vec<Entry>> {
     let (name, options, own) = entry.clone();
     if options.sticky > Some(STICKY_MAX) {
-        return Err(invalid(format!("The sticky wait of '{name}' must be at most an hour.")));
+        return Err(invalid(format!(
+            "The sticky wait of '{name}' must be at most an hour. Pass a shorter time to sticky_for(), \
+             which sets how long a task waits for its previous worker."
+        )));
     }
     let parse = |what, amount: &Option<String>| {
         amount.as_ref().map(|amount| Amount::parse(&format!("the {what} of '{name}'"), amount)).transpose()
@@ -44,7 +47,8 @@ pub fn expand(entry: &Entry) -> Result<Vec<Entry>> {
     let (price, floor) = (parse("price", &options.price)?, parse("floor", &options.floor)?);
     if floor > price {
         return Err(invalid_amount(format!(
-            "the `floor` of '{name}' requires a `price`, and must not be higher than that price"
+            "the handler '{name}' sets `floor`, the lowest price that it accepts in a negotiation. The \
+             handler must also set a `price` that is at least as high as `floor`"
         )));
     }
     let handler: Handler = match price {

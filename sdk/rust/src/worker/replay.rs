@@ -298,7 +298,8 @@ impl Replay {
         };
         let advice = "move code whose result can change between runs into a step";
         Err(Error::diverged(format!(
-            "the replay did not reach {mark}, which an earlier attempt reached: {advice}"
+            "the replay did not reach {mark}, which an earlier attempt reached. The handler must follow \
+             the same path in every attempt, so {advice}"
         )))
     }
 

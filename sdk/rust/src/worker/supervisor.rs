@@ -76,7 +76,7 @@ impl Supervisor<'_> {
                 // The handler's thread may have stopped the attempt since the branch above was polled.
                 _ if attempt.ended.is_cancelled() => Outcome::Stopped,
                 Ok(returned) => Outcome::Returned(returned),
-                Err(_) => Outcome::Returned(Err(Error::new("the handler's runtime has shut down"))),
+                Err(_) => Outcome::Returned(Err(Error::new("the handler did not finish, because its Tokio runtime has shut down"))),
             }),
             () = self.hand_over() => Ok(Outcome::Stopped),
             outcome = self.lasting_waits() => outcome,
@@ -322,8 +322,8 @@ fn timers_ms(State { replay, .. }: &State) -> Vec<u64> {
 fn refusal_of(error: Error, step: Option<Value>) -> Error {
     let (Some(code), Some(Value::String(step))) = (error.code(), step) else { return error };
     let hint = if code == "payload_too_large" {
-        " The setting limits.step_result_bytes_max limits the size of a step result. Store large data \
-             as a file."
+        " The setting `limits.step_result_bytes_max` sets the maximum size of a step result. Store \
+         large data as a file."
     } else {
         ""
     };

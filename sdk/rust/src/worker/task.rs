@@ -124,7 +124,7 @@ impl Task {
     pub async fn part(&self, part: Value) -> Result {
         if matches!(text(&part["type"]), "" | "step") {
             return Err(Error::fatal(
-                "a part must be an object with a `type` field whose value is not 'step', which is \
+                "a part must be an object with a `type` field. The type must not be 'step', which is \
                  reserved for task.step()",
             ));
         }
@@ -182,7 +182,8 @@ impl Task {
 
     /// Like [`Self::keep`], but saves the state under the given name.
     pub fn keep_named(&self, name: &str, state: impl Serialize) -> Result {
-        let not_json = |error| Error::fatal(format!("a state must be JSON: {error}"));
+        let not_json =
+            |error| Error::fatal(format!("the state passed to keep() must be JSON-serializable: {error}"));
         turn_states::keep(&self.0, name, serde_json::to_value(state).map_err(not_json)?)
     }
 

@@ -19,8 +19,8 @@ impl Replay {
             self.scope_mut(key).has_dropped = true;
             extend(&mut self.scope_mut(key).final_parts, kept);
         } else if scope.open > 0 {
-            let message = "the handler wrote output outside a step while parallel branches were running, so a \
-                 replay could not reproduce the order: move the write into a step";
+            let message = "the handler wrote output outside a step while parallel branches were running. A replay \
+                 could produce that output in a different order, so move the write into a step";
             return Err(Error::fatal(message));
         } else if self.sends_at_once(key) {
             key.clone_into(&mut self.writer);

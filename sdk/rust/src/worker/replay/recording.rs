@@ -157,7 +157,9 @@ impl Replay {
 
     /// The result of a record that has one.
     pub fn value(&self, key: &str) -> Result<Value, Error> {
-        let unreadable = |error| Error::fatal(format!("the result of {key} cannot be read: {error}"));
+        let unreadable = |error| {
+            Error::fatal(format!("the recorded result of the step or wait {key} cannot be read: {error}"))
+        };
         self.records.get(key).map_or(Ok(Value::Null), Record::value).map_err(unreadable)
     }
 }
