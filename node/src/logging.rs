@@ -67,7 +67,8 @@ pub fn start(config: &LogConfig) -> Result<(), ConfigError> {
     for word in unknown {
         tracing::warn!(
             word,
-            "log.level contains a word that is not a log level; treating it as a module name"
+            "`log.level` contains a word that is not a log level; the word is treated as the name of a \
+             module to log"
         );
     }
     std::panic::set_hook(Box::new(|panic| {

@@ -73,7 +73,7 @@ impl Otlp {
     /// logged and does not keep the node from starting.
     #[must_use]
     pub fn from_environment() -> Option<Arc<Self>> {
-        Self::open().inspect_err(|error| tracing::warn!(%error, "no traces are exported")).ok()?.map(Arc::new)
+        Self::open().inspect_err(|error| tracing::warn!(%error, "no traces are exported, because the OpenTelemetry exporter could not be set up")).ok()?.map(Arc::new)
     }
 
     fn open() -> Result<Option<Self>, RunError> {
@@ -92,7 +92,8 @@ impl Otlp {
         }
         if otlp("PROTOCOL").is_some_and(|protocol| !protocol.eq_ignore_ascii_case("http/protobuf")) {
             return Err(
-                "OTEL_EXPORTER_OTLP_PROTOCOL must be http/protobuf. Collectors usually accept this protocol on port 4318"
+                "`OTEL_EXPORTER_OTLP_PROTOCOL` must be http/protobuf. Collectors usually accept this \
+                 protocol on port 4318"
                     .into(),
             );
         }
@@ -126,7 +127,10 @@ impl Otlp {
             self.processor.on_end(span);
         } else {
             self.queued.fetch_sub(1, Ordering::Relaxed);
-            DROPPED.failed(&"a span was dropped; raise OTEL_BSP_MAX_QUEUE_SIZE, or sample fewer tasks");
+            DROPPED.failed(
+                &"a span was dropped, because the queue of trace spans to export is full. Raise \
+                `OTEL_BSP_MAX_QUEUE_SIZE`, or sample fewer tasks",
+            );
         }
     }
 

@@ -107,7 +107,7 @@ describe("one store, through an upgrade and a rollback", () => {
     await query(server, `UPDATE meta SET value = ${bytes("0057")} WHERE key = 'drilled_at'`);
     await assertRefused(
       ["serve"],
-      /was used to rehearse an upgrade with the setting drills.next_release/,
+      /a test upgrade \(the setting `drills.next_release`\) has changed its schema/,
       NEXT_RELEASE,
     );
   });

@@ -230,7 +230,7 @@ test("spans that the receiver rejects, or that do not fit the queue, are logged"
   });
   // Each task has two spans, and no batch leaves while the first is unanswered.
   for (let n = 0; n < 3; n++) await cancel(fleet, await fleet.give());
-  await until("a span is dropped", () => fleet.node.logs.includes("raise OTEL_BSP_MAX_QUEUE_SIZE"));
+  await until("a span is dropped", () => fleet.node.logs.includes("Raise `OTEL_BSP_MAX_QUEUE_SIZE`"));
   (await until("an export", () => held[0])).end(rejection);
   await until("the reason", () => fleet.node.logs.includes("rejected 3 spans: too old"));
 });

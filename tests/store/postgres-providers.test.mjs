@@ -237,7 +237,7 @@ describe("a managed PostgreSQL", () => {
       const url = `${db.at(proxy.address().port)}?sslnegotiation=direct`;
       const { code, stdout } = await doctor(`${url}&sslmode=require`);
       assert.equal(code, 0, stdout);
-      assert.match((await doctor(url)).stdout, /sslnegotiation=direct needs sslmode/);
+      assert.match((await doctor(url)).stdout, /`sslnegotiation=direct` needs `sslmode/);
     });
 
     test("a certificate that signs itself is trusted as its own authority, and its version does not matter", async () => {

@@ -214,20 +214,20 @@ impl ClusterConfig {
             }
         }
         if (!self.peers.is_empty() || self.dns.is_some()) && !self.is_clustered() {
-            return named("listen", "is required when cluster.peers or cluster.dns is set");
+            return named("listen", "is required when `cluster.peers` or `cluster.dns` is set");
         }
         if self.transport == TransportChoice::Redis && self.redis_url.is_none() {
-            return named("redis_url", "is required when cluster.transport = \"redis\"");
+            return named("redis_url", "is required when `cluster.transport = \"redis\"`");
         }
         if self.redis_url.is_some() && !self.is_clustered() {
             return named(
                 "redis_url",
-                "applies only to a node in a cluster: set cluster.listen, or cluster.transport = \"redis\"",
+                "applies only to a node in a cluster: set `cluster.listen`, or `cluster.transport = \"redis\"`",
             );
         }
         let tls = [self.ca.is_some(), self.certificate.is_some(), self.key.is_some()];
         if tls.contains(&true) && tls.contains(&false) {
-            return named("ca", "cluster.ca, cluster.certificate and cluster.key must be set together");
+            return named("ca", "`cluster.ca`, `cluster.certificate` and `cluster.key` must be set together");
         }
         let is_direct = listen.is_some() && self.transport == TransportChoice::Auto;
         let is_local = listen.is_none_or(|listen| listen.ip().is_loopback())
@@ -236,9 +236,9 @@ impl ClusterConfig {
         if is_direct && !self.has_tls() && !self.allow_plaintext && !is_local {
             return named(
                 "certificate",
-                "links between machines require TLS. Set cluster.ca, cluster.certificate and cluster.key \
-                 to the files that `muster cluster cert` creates. On a trusted private network, you can \
-                 set cluster.allow_plaintext = true instead.",
+                "links between machines require TLS. Set `cluster.ca`, `cluster.certificate` and \
+                 `cluster.key` to the files that `muster cluster cert` creates. On a trusted private \
+                 network, you can set `cluster.allow_plaintext = true` instead.",
             );
         }
         let times = self.heartbeat_ms >= 100
@@ -248,8 +248,9 @@ impl ClusterConfig {
         if !times {
             return named(
                 "heartbeat_ms",
-                "must be at least 100, and at most half of cluster.suspect_after_ms. In addition, \
-                 cluster.down_after_ms must be greater than cluster.suspect_after_ms, and at most 600000.",
+                "must be at least 100, and at most half of `cluster.suspect_after_ms`. In addition, \
+                 `cluster.down_after_ms` must be greater than `cluster.suspect_after_ms`, and at most \
+                 600000.",
             );
         }
         Ok(())
@@ -327,7 +328,7 @@ mod tests {
         ];
         for (config, name) in cases {
             let error = config.check().unwrap_err();
-            assert!(error.0.starts_with(name), "{error} does not begin with {name}");
+            assert!(error.0.trim_start_matches('`').starts_with(name), "{error} does not begin with {name}");
         }
         let allowed =
             ClusterConfig { listen: Some("0.0.0.0:1".into()), allow_plaintext: true, ..clustered() };

@@ -19,7 +19,10 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 /// The address is malformed, taken, or not ours.
 pub fn bind(address: &str) -> std::io::Result<TcpListener> {
     let address: SocketAddr = address.parse().map_err(|_| {
-        std::io::Error::new(std::io::ErrorKind::InvalidInput, format!("{address:?} is not ADDR:PORT"))
+        std::io::Error::new(
+            std::io::ErrorKind::InvalidInput,
+            format!("{address:?} is not ADDR:PORT. Use an address such as 127.0.0.1:4000"),
+        )
     })?;
     let socket = socket2::Socket::new(
         socket2::Domain::for_address(address),

@@ -48,7 +48,7 @@ pub fn protect(path: &Path) -> Result<()> {
         ErrorKind::PermissionDenied,
         format!(
             "{name} is readable by other users, and its permissions cannot be changed ({why}). Use \
-             chown and chmod 600 to restrict it to the user that runs the node"
+             `chown` and `chmod 600` to restrict access to the user that runs the node"
         ),
     ))
 }

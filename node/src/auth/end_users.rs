@@ -73,7 +73,10 @@ fn refused(message: &str) -> Refusal {
 }
 
 fn invalid() -> Refusal {
-    refused("the token is invalid or revoked, or the app that the token belongs to does not allow end users")
+    refused(
+        "the token is invalid or revoked, or its app does not allow end users. Get a new token, and check \
+        the app's `end_users` setting",
+    )
 }
 
 fn expired() -> Refusal {
@@ -117,8 +120,9 @@ impl EndUserAuthenticator {
             checked.map_err(|denied| if denied == Denied::Expired { expired() } else { invalid() })?;
         let targets = claims.targets.ok_or_else(|| {
             refused(
-                "the token has no `targets` claim, so it works only with the realtime API at /v1. Create a \
-                token whose `targets` lists the capabilities or agents that the end user may call",
+                "the token has no `targets` claim, so it works only with the realtime API at /v1. \
+                 Create a new token, and set `targets` to the capabilities or agents that the end user \
+                 may call",
             )
         })?;
         let mut caller = self
@@ -130,8 +134,9 @@ impl EndUserAuthenticator {
         caller.user.targets = Some(targets);
         caller.user.claims = claims.metadata;
         if let Some(tags) = claims.tags.filter(|tags| tags.as_str().starts_with('{')) {
-            caller.user.tags =
-                checked_tags(tags.parse().map_err(|_| "the values in `tags` must be strings".into()))?;
+            caller.user.tags = checked_tags(tags.parse().map_err(|_| {
+                "the values in `tags` must be strings. Correct the token's `tags` claim".into()
+            }))?;
         }
         Ok(caller)
     }
@@ -162,14 +167,20 @@ impl EndUserAuthenticator {
         validation.required_spec_claims.clear();
         (validation.validate_exp, validation.validate_aud) = (false, false);
         let verified = keys.iter().find_map(|key| decode::<Json>(jwt, key, &validation).ok());
-        let claims = verified.ok_or_else(|| refused("the token's signature is wrong"))?.claims;
+        let claims = verified
+            .ok_or_else(|| {
+                refused("the token's signature is wrong. Get a new token from the identity provider")
+            })?
+            .claims;
         claims::check(provider, &claims).map_err(|problem| refused(&problem))?;
         let Payload { sub, exp, nbf } =
             claims.parse().map_err(|_| refused("the token must have the claims `sub` and `exp`"))?;
         let time =
             |seconds: f64| Timestamp::from_unix_ms((seconds.clamp(0.0, u32::MAX.into()) * 1_000.0) as i64);
         if nbf.is_some_and(|nbf| time(nbf) > now.plus_ms(NOT_BEFORE_MS)) {
-            return Err(refused("the token is not valid yet"));
+            return Err(refused(
+                "the token is not valid yet, because its `nbf` (not before) time is in the future",
+            ));
         }
         let identity =
             Identity { app, sub, issuer: Issuer::Provider(provider.issuer.clone()), expires_at: time(exp) };

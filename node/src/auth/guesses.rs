@@ -77,8 +77,8 @@ impl Default for Lockout {
 impl Lockout {
     /// The error for a wrong secret during the lockout.
     pub fn refusal(&self, now_ms: u64) -> Refusal {
-        let message = "too many wrong credentials came from this address (limits.auth_failures_per_ip). Valid \
-            credentials are still accepted";
+        let message = "too many wrong credentials came from this IP address (the limit is \
+            `limits.auth_failures_per_ip`). Check your key or token. Valid credentials are still accepted";
         let wait_ms = self.until_ms.saturating_sub(now_ms).max(1);
         Refusal { message: Some(message.into()), ..Refusal::rate_limited(wait_ms) }
     }

@@ -71,7 +71,9 @@ pub async fn page(app: &App, who: &Administrator, uri: &Uri) -> Result<Value, Re
     let has_lost_status =
         form.field("status").is_some_and(|status| status != "open") && !fields.contains_key("status");
     if has_lost_status || form.field("agent_id").is_some() || form.field("parent").is_some() {
-        let message = "Bulk actions cannot filter by agent, by parent task or by the state that you selected. An action could affect more tasks than were listed, so check the filters below.";
+        let message = "Some filters from the task list were not applied. Bulk actions cannot filter by agent or by \
+            parent task, and support only some states. Check the filters below, because the action could \
+            affect more tasks than were listed.";
         page["problem"] = problem(&Refusal::invalid(message));
     } else if fields.contains_key("action") {
         match send(app, who, &fields, json!({ "dry_run": true })).await {

@@ -161,7 +161,8 @@ pub async fn send(app: &App, who: &Administrator, id: ConversationId, message: &
     if client.did != playground_did(app, client.owner) {
         return Err(Refusal::saying(
             ErrorCode::Forbidden,
-            "The console can only continue conversations that were started in the playground.",
+            "The console can only continue conversations that were started in the playground. Start a \
+             new conversation on the Playground page.",
         )
         .into());
     }

@@ -84,7 +84,7 @@ async fn find(client: &Client, id: &str) -> Result<Task, Error> {
 async fn open_task(client: &Client, id: &str) -> Result<Task, Error> {
     let task = find(client, id).await?;
     if task.status.is_final() {
-        Err(UNSUPPORTED.saying("the task has ended. To start a new task, send a message without taskId"))
+        Err(UNSUPPORTED.saying("the task has ended. To start a new task, send a message without `taskId`"))
     } else {
         Ok(task)
     }
@@ -165,16 +165,17 @@ async fn send_to_task(client: &Client, id: &str, call: &SendCall) -> Result<(Sta
         && *context != context_of(client, &task).await?
     {
         return Err(INVALID_PARAMS.saying(
-            "contextId does not match the task's context. Send the `contextId` that was returned with the \
-            task, or omit the field",
+            "`contextId` does not match the task's context. Send the `contextId` that was returned with \
+             the task, or omit the field",
         ));
     }
     let mut start = client.start(&task).await?;
     match call.answers(&start.output.questions(), client.respondent())? {
         _ if call.is_repeated(start.output.parts()) => {}
         answers if answers.is_empty() && call.has_files() => {
-            return Err(INVALID_PARAMS
-                .saying("a running task cannot receive files. Send the files in a message without taskId"));
+            return Err(INVALID_PARAMS.saying(
+                "a running task cannot receive files. Send the files in a message without `taskId`",
+            ));
         }
         answers if answers.is_empty() => {
             client.party.end_user().into_iter().try_for_each(|user| core.conversations.take_rate(user))?;

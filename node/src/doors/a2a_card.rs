@@ -83,7 +83,8 @@ async fn public_agent(app: &App, id: AgentId) -> StoreResult<Option<Agent>> {
 pub async fn without_target() -> Refused {
     Refusal::saying(
         ErrorCode::NotFound,
-        "configure the client with a URL that has a trailing slash: /a2a/<target>/",
+        "no A2A agent card exists at this path. The client's URL probably lacks a trailing slash. Use \
+         the form `/a2a/<target>/`",
     )
     .into()
 }

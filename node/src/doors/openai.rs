@@ -125,16 +125,17 @@ async fn answer(client: &Client, request: &Request, id: TaskId) -> Result<(Start
     if answers.is_empty() || matches!(task.status, TaskStatus::Failed | TaskStatus::Cancelled) {
         return Err(Refusal::saying(
             ErrorCode::TaskNotActive,
-            "the task is not waiting for these tool results. Check that each tool_call_id \
-             comes from the latest response",
+            "the task is not waiting for these tool results. Check that each `tool_call_id` comes from \
+             the latest response",
         ));
     }
     let is_trusted = client.party.end_user().is_none();
     if request.departs_from(&client.app.core.tasks.queries.get(id).await?, start.output.parts(), is_trusted) {
         // A new task would lack the results, since an end user's context keeps only text.
         if !is_trusted {
-            let message = "must repeat the earlier messages unchanged, and `model` must be the same as in the \
-                previous request. Both rules apply when you send tool results with an end user's token";
+            let message = "must repeat the earlier messages unchanged when an end user sends tool results. Resend the \
+                messages of the previous request, add the tool calls and their results, and use the same \
+                `model` value";
             return Err(Refusal::invalid(message).named("messages"));
         }
         if !task.status.is_final() {
@@ -142,8 +143,8 @@ async fn answer(client: &Client, request: &Request, id: TaskId) -> Result<(Start
         }
         return Err(Refusal::saying(
             ErrorCode::TaskNotActive,
-            "these tool results belong to another task. Check that each tool_call_id comes from \
-         the latest response",
+            "these tool results belong to another task. Check that each `tool_call_id` comes from the \
+             latest response",
         ));
     }
     let answered = client.answer(id, answers, Some((OPENAI, &request.options))).await?;

@@ -58,7 +58,8 @@ async fn identify(app: &App, headers: &HeaderMap, from: IpAddr) -> Result<Identi
     })?;
     if agent.owner.is_none() && !is_local(from, headers) && app.config.agents.hosts != WhoHosts::Everybody {
         let why = "this key cannot be used to run hosted agents, because it belongs to an agent without an owner. \
-            Register the agent with a user token, or ask the operator to set agents.hosts to `everybody`";
+            Use the key of an agent that was registered with a user token. Alternatively, the operator can \
+            set `agents.hosts` to `everybody`";
         return Err(Refusal::saying(ErrorCode::Forbidden, why));
     }
     Ok(Identity { principal, agent: agent.id, user: agent.owner })

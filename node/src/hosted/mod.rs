@@ -156,7 +156,9 @@ async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<New
     // A raw class speaks the SDK's protocol itself, if at all.
     let is_raw = || app.hosted.offers.is_raw(&key.class);
     if parameter(head, "__agents_transport").is_some_and(|transport| transport == "capnweb") && !is_raw() {
-        return Err(Denial::Unsupported("this transport is not supported. Remove the transport option"));
+        return Err(Denial::Unsupported(
+            "the `capnweb` transport is not supported. Remove the `transport` option from the client",
+        ));
     }
     if let ["sub", _, _, ..] = head.uri.path().split('/').skip(4).collect::<Vec<_>>()[..]
         && !is_raw()

@@ -154,7 +154,7 @@ fn failed(part: Part) -> Response<Body> {
         Part::Failed(_, why) => text(StatusCode::INTERNAL_SERVER_ERROR, why.into_owned()),
         _ => text(
             StatusCode::INTERNAL_SERVER_ERROR,
-            "the agent's response did not have an HTTP status from 200 to 599".into(),
+            "the hosted agent returned an invalid response. A response must have an HTTP status from 200 to 599".into(),
         ),
     }
 }

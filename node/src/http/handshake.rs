@@ -31,7 +31,10 @@ pub(crate) fn version(app: &App, params: &Params, address: IpAddr) -> Result<Ver
     };
     version.ok_or_else(|| {
         app.auth.tell(address, None, "unsupported vsn");
-        Refusal::saying(ErrorCode::Forbidden, "the query parameter vsn must be 1.0.0 (the default) or 2.0.0")
+        Refusal::saying(
+            ErrorCode::Forbidden,
+            "the query parameter `vsn` (the protocol version) must be 1.0.0 (the default) or 2.0.0",
+        )
     })
 }
 

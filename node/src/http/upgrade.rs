@@ -106,7 +106,7 @@ pub(crate) fn check_origin(app: &App, headers: &HeaderMap, address: IpAddr) -> R
     app.auth.tell(address, None, "origin not in http.origins");
     Err(Refusal::saying(
         ErrorCode::Forbidden,
-        "this Origin is not allowed. The operator can add it to the setting http.origins",
+        "this Origin is not allowed. The operator can add the web page's origin to the setting `http.origins`",
     ))
 }
 

@@ -45,9 +45,10 @@ impl Hosts {
         if self.quiet_until_ms.load(Ordering::Relaxed) <= now_ms {
             self.quiet_until_ms.store(now_ms + WARN_EVERY_MS, Ordering::Relaxed);
             let host: String = host.chars().take(LOGGED_CHARS_MAX).collect();
-            tracing::warn!(?host, "rejected an MCP request whose Host header is not in mcp.allowed_hosts");
+            tracing::warn!(?host, "rejected an MCP request whose Host header is not in `mcp.allowed_hosts`");
         }
-        let message = "the Host header is not allowed for MCP requests. The operator can add the host name to mcp.allowed_hosts";
+        let message = "the Host header is not allowed for MCP requests. The operator can add the host name to \
+            `mcp.allowed_hosts`";
         Err(Refusal::saying(ErrorCode::Forbidden, message))
     }
 

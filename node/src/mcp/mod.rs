@@ -242,7 +242,8 @@ impl Mcp {
         if self.app.origins.allows(origin) {
             return Ok(());
         }
-        let message = "the page's Origin is not allowed. The operator can add it to http.origins";
+        let message =
+            "the page's Origin is not allowed. The operator can add the origin to the setting `http.origins`";
         Err(Refusal::saying(ErrorCode::Forbidden, message))
     }
 

@@ -70,7 +70,7 @@ fn accepted(response: &Response<Bytes>) -> Result<(), String> {
         return Err(response.status().to_string());
     }
     if response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"text/html")) {
-        return Err("the endpoint returned a web page, so it is not an OTLP receiver".into());
+        return Err("the endpoint returned a web page, so it is not an OTLP receiver. Check `OTEL_EXPORTER_OTLP_ENDPOINT`".into());
     }
     let answer = ExportTraceServiceResponse::decode(response.body().clone()).unwrap_or_default();
     let partial = answer.partial_success.unwrap_or_default();

@@ -180,7 +180,8 @@ impl WebhookClient {
 }
 
 const NO_ANSWER: &str = "no answer in time";
-const REFUSED: &str = "is an address that is not public. The operator can allow its network in the setting webhooks.allow_private";
+const REFUSED: &str = "is an address that is not public. To allow a private address, the operator can add its network to the \
+    setting `webhooks.allow_private`";
 
 impl Target {
     fn request(&self, method: Method) -> http::request::Builder {

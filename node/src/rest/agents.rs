@@ -71,8 +71,8 @@ pub async fn register(
         return add(&app, new, Some(user), Some(credential.maker())).await;
     }
     if !app.config.accounts.open_registration {
-        let message = "registration requires a user token, because accounts.open_registration is false. The operator \
-            can create a token with `muster user create` and `muster token create`";
+        let message = "registration requires a user token, because `accounts.open_registration` is false. The \
+            operator can create a token with `muster user create` and `muster token create`";
         return Err(Refusal::saying(ErrorCode::Forbidden, message).into());
     }
     app.may_register(origin.address)?;
@@ -360,7 +360,7 @@ impl AgentChanges {
                 return Err(Refusal::field(
                     ErrorCode::Forbidden,
                     field,
-                    "only the agent's owner can change this field",
+                    "only the agent's owner can change this field. Use the owner's user token",
                 ));
             }
             *read = Some(Audience::read(said, field, limits)?);
@@ -485,7 +485,8 @@ pub async fn set_public_key(
                 (Some(_), _) if by_operator => {}
                 (Some(old), Some(signature)) => old.verify(&public_key_statement(id, &key), signature)?,
                 (Some(_), None) => {
-                    let message = "is required to replace a public key. Sign the new key with the old key";
+                    let message = "is required to replace a public key. Use the old private key to sign the \
+                        `agent.public_key` statement, which contains the agent's id and the new public key";
                     return Err(Refusal::field(ErrorCode::InvalidSignature, "signature", message));
                 }
                 (None, _) => {}

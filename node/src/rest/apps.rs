@@ -97,7 +97,11 @@ async fn check_agents(app: &State, owner: UserId, agents: &mut Vec<AgentId>) -> 
     }
     for id in agents.iter() {
         if app.core.agents.owner_of(*id).await? != Some(owner) {
-            return Err(wrong(format!("the agent {id} does not belong to the app's owner")).into());
+            return Err(wrong(format!(
+                "the agent {id} does not belong to the app's owner. List only agents that belong to the \
+                same user as the app"
+            ))
+            .into());
         }
     }
     Ok(())
@@ -327,9 +331,12 @@ fn patterns(written: Option<Vec<String>>) -> Result<Patterns, Refusal> {
     let wrong = |message: String| Refusal::field(ErrorCode::InvalidPayload, "channel_patterns", message);
     let written = written.unwrap_or_else(|| vec!["**".into()]);
     if written.is_empty() || written.len() > PATTERNS_MAX {
-        return Err(wrong(format!("must have 1 to {PATTERNS_MAX} items. Omit it to allow all channels")));
+        return Err(wrong(format!(
+            "must have 1 to {PATTERNS_MAX} items. Omit the field to allow all channels"
+        )));
     }
-    Patterns::read(written).map_err(|_| wrong("must each have 1 to 256 printable characters".into()))
+    Patterns::read(written)
+        .map_err(|_| wrong("must contain only patterns that have 1 to 256 printable characters".into()))
 }
 
 fn origins(written: Option<Vec<String>>) -> Result<Vec<String>, Refusal> {

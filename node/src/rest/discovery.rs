@@ -87,7 +87,7 @@ pub async fn discover(app: State, caller: Caller, Params(params): Params<Discove
     }
     let skipped = skipped(params.cursor.as_deref(), &app)?;
     if skipped > RANKED_MAX {
-        let message = format!("cannot go beyond the first {RANKED_MAX} results. Narrow the search");
+        let message = format!("you cannot page beyond the first {RANKED_MAX} results. Narrow the search");
         return Err(Refusal::field(ErrorCode::InvalidPayload, "cursor", message).into());
     }
     Answer::ranked(

@@ -250,7 +250,7 @@ fn json_text(bytes: &[u8], depth_max: usize) -> Result<&str, Refusal> {
     let text = std::str::from_utf8(bytes).map_err(|_| malformed("the body is not UTF-8".into()))?;
     if deeper_than(bytes, depth_max) {
         return Err(malformed(format!(
-            "the JSON in the body is nested more than {depth_max} levels deep (limits.json_depth_max)"
+            "the JSON in the body is nested more than {depth_max} levels deep (`limits.json_depth_max`)"
         )));
     }
     let text = if text.trim().is_empty() { "{}" } else { text };

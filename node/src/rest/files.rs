@@ -42,7 +42,7 @@ pub struct UploadParams {
 /// Either kind of body would be stored with its wrapping.
 fn require_plain_body(headers: &HeaderMap, media_type: &str) -> Result<(), Refusal> {
     let message = if essence(Some(media_type)) == "multipart/form-data" {
-        "send the file's bytes as the whole body, not in a form; with curl, use --data-binary @FILE"
+        "send the file's bytes as the whole body, not in a form; with curl, use `--data-binary @FILE`"
     } else if claims_packing(headers) {
         "send the file's bytes without Content-Encoding"
     } else {
@@ -77,9 +77,12 @@ pub async fn upload_file(
             Box::pin(tasks.files.upload_for_task(caller.acting()?, task, &new, body.into_stream())).await?
         }
         (Some(_), Party::EndUser(_)) => {
-            return Err(
-                Refusal::field(ErrorCode::Forbidden, "task_id", "cannot be set by an end user").into()
-            );
+            return Err(Refusal::field(
+                ErrorCode::Forbidden,
+                "task_id",
+                "cannot be set by an end user. Upload the file without this parameter",
+            )
+            .into());
         }
         (None, _) => {
             let uploader =

@@ -119,7 +119,9 @@ async fn adjust(app: &App, headers: &HeaderMap, request: Adjustment, direction: 
     let account = match (request.agent_id, request.user_id) {
         (Some(agent), None) => Account::Agent(app.core.agents.get(agent).await?.id),
         (None, Some(user)) => Account::User(app.core.accounts.user(user).await?.id),
-        _ => return Err(Refusal::invalid("specify exactly one of agent_id and user_id").into()),
+        _ => {
+            return Err(Refusal::invalid("specify exactly one of the fields `agent_id` and `user_id`").into());
+        }
     };
     let order = order(app, request.amount, request.reference, headers)?;
     moved(app, account, app.core.ledger.adjust(account, direction, order).await?).await

@@ -131,7 +131,8 @@ fn no_pages(name: &str, known: &[&str]) -> Refusal {
     let (instead, hint) = if known.contains(&"offset") {
         (
             "offset",
-            "page numbers are not supported. To get the next page, pass `offset`, or the `cursor` from meta.pagination",
+            "page numbers are not supported. To get the next page, pass `offset`, or pass the `cursor` \
+             value from `meta.pagination` in the previous response",
         )
     } else if known.contains(&"cursor") {
         (

@@ -45,7 +45,9 @@ impl WebhookRequest {
             Refusal::field(
                 ErrorCode::InvalidPayload,
                 field,
-                "is specified twice, under two alternative names and with different values. Send only one of the two fields",
+                "is an alias of another field that you sent with a different value. Send only one of \
+                 the two fields (`callback_url` is an alias of `url`, and `event_types` is an alias of \
+                 `events`)",
             )
         };
         let url = match (self.url, self.callback_url) {

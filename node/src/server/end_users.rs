@@ -43,7 +43,7 @@ pub async fn admit(
     if needs.credential != Credential::AccountOrEndUser {
         // The handler refuses an invalid token, unless it needs no credential.
         return caller.map_or(Ok(None), |_| {
-            Err(Refusal::saying(ErrorCode::Forbidden, "this endpoint does not accept end users' tokens"))
+            Err(Refusal::saying(ErrorCode::Forbidden, "this endpoint does not accept end users' tokens. Call the endpoint from your backend instead"))
         });
     }
     let caller = caller.inspect_err(|_| app.auth.tell(from, None, "the end user's token is not valid"))?;

@@ -145,7 +145,11 @@ impl Link {
         };
         match self.nodes.heard(&heard, now_ms) {
             Ok(changes) => {
-                let why = if header.goodbye { "it said goodbye" } else { "it has started again" };
+                let why = if header.goodbye {
+                    "the node announced that it is shutting down"
+                } else {
+                    "the node has restarted"
+                };
                 changes.into_iter().for_each(|change| self.apply(change, why));
             }
             Err(refusal) => return self.nodes.refuse(&key, &refusal),
@@ -180,7 +184,7 @@ impl Link {
         drop(state);
         if let Some(received) = received {
             if received.reset {
-                tracing::warn!(peer = %key, "the session with a node was reset");
+                tracing::warn!(peer = %key, "the session with a node was reset, so some messages between the two nodes may have been lost");
                 self.raise_reset(key.clone());
             }
             inline::scope(|| received.items.for_each(|item| self.take_message(&key, &item)));
@@ -253,7 +257,8 @@ impl Link {
         if let Some(direct) = &state.direct
             && now_ms.saturating_sub(direct.heard_at_ms) >= self.nodes.config.down_after_ms
         {
-            tracing::warn!(peer = %direct.connection.peer, "closing a silent connection");
+            tracing::warn!(peer = %direct.connection.peer, "closing a silent connection to another node: nothing was received for the time set in \
+                `cluster.down_after_ms`");
             direct.connection.cut.cancel();
             state.direct = None;
         }
@@ -391,7 +396,7 @@ impl Link {
         let frame = match Frame::encode(&header, &out.items) {
             Ok(frame) => frame,
             Err(error) => {
-                tracing::error!(%error, "a frame could not be written");
+                tracing::error!(%error, "cannot encode a frame for another node, so the frame was not sent");
                 return false;
             }
         };

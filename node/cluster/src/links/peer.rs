@@ -172,7 +172,8 @@ impl Peer {
         match pushed {
             Ok(()) => self.wake(),
             Err(Refused::TooLarge) => {
-                tracing::error!(peer = %to, "a message was larger than limits.cluster_message_bytes_max");
+                tracing::error!(peer = %to, "a message was larger than `limits.cluster_message_bytes_max`, so the message was not \
+                    sent to the other node");
             }
             Err(Refused::Reset) => self.tell(LinkMessage::Overflowed(to.clone())),
         }

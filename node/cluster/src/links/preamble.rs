@@ -78,7 +78,7 @@ pub enum Failure {
     #[error("refused by the other node: {0}")]
     RefusedByPeer(String),
     /// The address is this process's own.
-    #[error("the address leads back to this node")]
+    #[error("the address belongs to this node itself, not to another node")]
     Oneself,
     /// A link to that node already exists.
     #[error("already connected to {0}")]
@@ -225,7 +225,8 @@ fn check(
     if *cluster != nodes.cluster {
         let ours = &nodes.cluster;
         return Err(Failure::Refused(format!(
-            "{key} belongs to cluster {cluster}, but {} belongs to cluster {ours}",
+            "{key} belongs to cluster {cluster}, but {} belongs to cluster {ours}. Check that both \
+             nodes use the same database",
             nodes.me
         )));
     }
@@ -238,7 +239,8 @@ fn check(
     }
     if certificate.is_some_and(|certificate| !tls::is_valid_for_node(certificate, node)) {
         return Err(Failure::Refused(format!(
-            "{key} presented a certificate that was issued for another node"
+            "{key} presented a certificate that was issued for another node. Create a certificate for \
+             each node name with `muster cluster cert`"
         )));
     }
     match nodes.admits(&key) {

@@ -74,11 +74,16 @@ impl Server {
             }
             ConnectionAddr::TcpTls { .. } => {
                 return Err(refused(
-                    "certificate verification cannot be disabled; set cluster.redis_ca to trust your CA",
+                    "certificate verification cannot be disabled; set `cluster.redis_ca` to trust your CA",
                 ));
             }
             ConnectionAddr::Unix(path) => Address::Unix(path.clone()),
-            _ => return Err(refused("this type of address is not supported")),
+            _ => {
+                return Err(refused(
+                    "this type of address is not supported. Use a URL that begins with redis://, rediss:// or \
+                redis+unix://",
+                ));
+            }
         };
         // RESP3 interleaves pushed messages with replies on one connection.
         let info = info.redis_settings().clone().set_protocol(ProtocolVersion::RESP3).set_skip_set_lib_name();
@@ -153,7 +158,9 @@ fn client_config(ca: Option<&Path>) -> Result<ClientConfig, ConfigError> {
     let refused = |problem: String| ConfigError(format!("cluster.redis_ca: {problem}"));
     let roots = ca.map_or_else(|| Ok(tls::system_roots()), tls::trusted).map_err(refused)?;
     if roots.is_empty() {
-        return Err(refused("must be set, because the system has no trusted certificates".into()));
+        return Err(refused(
+            "must be set to a CA certificate file, because the system has no trusted certificates".into(),
+        ));
     }
     tls::client_config(roots).map_err(|error| ConfigError(error.to_string()))
 }

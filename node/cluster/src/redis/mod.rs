@@ -137,9 +137,9 @@ impl Redis {
         let Parts { config, url, secret, limits, me, environment, metrics } = parts;
         let secret = secret.filter(|secret| secret.len() >= SECRET_BYTES_MIN).ok_or_else(|| {
             ConfigError(format!(
-                "cluster.redis_url: needs MUSTER_CLUSTER_SECRET in the environment, to encrypt messages \
-                 sent through Redis. Use the same secret of at least {SECRET_BYTES_MIN} bytes on every \
-                 node. You can generate it with `openssl rand -hex 32`"
+                "cluster.redis_url: needs `MUSTER_CLUSTER_SECRET` in the environment, to encrypt \
+                 messages sent through Redis. The secret must have at least {SECRET_BYTES_MIN} bytes \
+                 and be the same on every node. You can generate a secret with `openssl rand -hex 32`"
             ))
         })?;
         let secret = Secret::new(secret, &config.name);
@@ -149,7 +149,8 @@ impl Redis {
             + envelope::OVERHEAD_BYTES
             + SLACK_BYTES;
         let timeout = Duration::from_millis(config.suspect_after_ms);
-        let sealer = Sealer::new(&secret, environment.random()).ok_or("key derivation failed")?;
+        let sealer = Sealer::new(&secret, environment.random())
+            .ok_or("cannot derive an encryption key from `MUSTER_CLUSTER_SECRET`")?;
         Ok(Self(Arc::new(Inner {
             server: Server::new(config, url, timeout, answer_bytes_max)?,
             environment: environment.clone(),
@@ -295,7 +296,8 @@ impl Inner {
                 _ = timer.tick() => {
                     let heard_at_ms = self.heard_at_ms.load(Ordering::Relaxed);
                     if self.environment.monotonic_ms().saturating_sub(heard_at_ms) >= self.silent_after_ms {
-                        return Err("this node is not receiving the announcements that it publishes to Redis".into());
+                        return Err("Redis is not delivering messages: this node no longer receives even the \
+                            messages that it publishes itself".into());
                     }
                 }
             }
@@ -437,7 +439,7 @@ impl Inner {
                 messages,
                 reason = refused.reason(),
                 "rejected messages from Redis. They were tampered with, or the nodes have different \
-                 values of MUSTER_CLUSTER_SECRET"
+                 values of `MUSTER_CLUSTER_SECRET`"
             );
         }
     }

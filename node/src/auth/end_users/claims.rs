@@ -15,7 +15,7 @@ pub(super) fn check(provider: &IdentityProvider, claims: &Json) -> Result<(), St
         alternatives(&provider.issuer).any(|issuer| plain_issuer(issuer) == plain_issuer(given))
     };
     if !strings(&claims["iss"]).any(is_issuer) {
-        return Err("the token's iss claim does not match the app's jwks.issuer".into());
+        return Err("the token's `iss` claim does not match the app's `jwks.issuer` setting".into());
     }
     let usual = AUDIENCE_CLAIMS.into_iter().find(|name| !claims[*name].is_null());
     let Some(name) = provider.audience_claim.as_deref().or(usual) else {
@@ -23,7 +23,7 @@ pub(super) fn check(provider: &IdentityProvider, claims: &Json) -> Result<(), St
     };
     if !strings(&claims[name]).any(|given| alternatives(&provider.audience).any(|audience| audience == given))
     {
-        return Err(format!("the token's {name} claim does not match the app's jwks.audience"));
+        return Err(format!("the token's `{name}` claim does not match the app's `jwks.audience` setting"));
     }
     Ok(())
 }
@@ -81,17 +81,21 @@ mod tests {
     #[test]
     fn a_token_for_another_is_refused_by_its_claim() {
         for (claim, claims, expected) in [
-            (None, json!({ "iss": "https://idp.example/other", "aud": "app" }), "token's iss"),
-            (None, json!({ "iss": "http://idp.example", "aud": "app" }), "token's iss"),
-            (None, json!({ "aud": "app" }), "token's iss"),
-            (None, json!([ISSUER]), "token's iss"),
+            (None, json!({ "iss": "https://idp.example/other", "aud": "app" }), "token's `iss`"),
+            (None, json!({ "iss": "http://idp.example", "aud": "app" }), "token's `iss`"),
+            (None, json!({ "aud": "app" }), "token's `iss`"),
+            (None, json!([ISSUER]), "token's `iss`"),
             (None, json!({ "iss": ISSUER }), "must have an `aud`"),
-            (None, json!({ "iss": ISSUER, "aud": "" }), "token's aud"),
-            (None, json!({ "iss": ISSUER, "aud": [], "azp": "app" }), "token's aud"),
-            (None, json!({ "iss": ISSUER, "aud": "other", "azp": "app", "client_id": "app" }), "token's aud"),
-            (None, json!({ "iss": ISSUER, "azp": "other", "client_id": "app" }), "token's azp"),
-            (None, json!({ "iss": ISSUER, "client_id": "other" }), "token's client_id"),
-            (Some("azp"), json!({ "iss": ISSUER, "aud": "app" }), "token's azp"),
+            (None, json!({ "iss": ISSUER, "aud": "" }), "token's `aud`"),
+            (None, json!({ "iss": ISSUER, "aud": [], "azp": "app" }), "token's `aud`"),
+            (
+                None,
+                json!({ "iss": ISSUER, "aud": "other", "azp": "app", "client_id": "app" }),
+                "token's `aud`",
+            ),
+            (None, json!({ "iss": ISSUER, "azp": "other", "client_id": "app" }), "token's `azp`"),
+            (None, json!({ "iss": ISSUER, "client_id": "other" }), "token's `client_id`"),
+            (Some("azp"), json!({ "iss": ISSUER, "aud": "app" }), "token's `azp`"),
         ] {
             let problem = checked("app,", claim, &claims).unwrap_err();
             assert!(problem.contains(expected), "{claims}: {problem}");

@@ -30,8 +30,8 @@ const CREDENTIAL_OPTIONS: [(&str, Key); 5] = [
     ("AWS_ENDPOINT_URL_STS", Key::StsEndpoint),
     ("AWS_EC2_METADATA_SERVICE_ENDPOINT", Key::MetadataEndpoint),
 ];
-const NO_CREDENTIALS: &str = "files.bucket: needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment, \
-    or a workload identity. To use an EC2 instance's role, set AWS_EC2_METADATA_DISABLED=false";
+const NO_CREDENTIALS: &str = "files.bucket: needs `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY` in the environment, or a workload \
+    identity. To use an EC2 instance's role, set `AWS_EC2_METADATA_DISABLED=false`";
 
 fn variable(environment: &Environment, name: &str) -> Option<String> {
     environment.iter().find(|(known, _)| known == name).and_then(|(_, value)| config::given(value))
@@ -57,7 +57,12 @@ fn credentials(region: &str, environment: &Environment) -> Result<AmazonS3Builde
         return if uses_instance_role { Ok(builder) } else { Err(ConfigError(NO_CREDENTIALS.into())) };
     };
     for &(name, key) in source {
-        let missing = || ConfigError(format!("files.bucket: {} is set, but {name} is not", source[0].0));
+        let missing = || {
+            ConfigError(format!(
+                "files.bucket: {} is set, but {name} is not. Set both environment variables",
+                source[0].0
+            ))
+        };
         builder = builder.with_config(key, get(name).ok_or_else(missing)?);
     }
     Ok(builder)
@@ -107,7 +112,8 @@ pub(super) fn builder(
     let url = format!("{}{}", bucket_url(name, files, &region, environment), folder_path(&files.prefix));
     if !url.parse::<Uri>().is_ok_and(|url| is_http(&url)) {
         return Err(ConfigError(
-            "files.bucket: the bucket name, files.endpoint and files.region do not form a valid URL".into(),
+            "files.bucket: the bucket name, `files.endpoint` and `files.region` do not form a valid URL"
+                .into(),
         ));
     }
     Ok(credentials(&region, environment)?

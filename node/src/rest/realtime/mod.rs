@@ -55,7 +55,8 @@ impl From<Denied> for Rejection {
             Denied::Expired => Self::Closed(CloseCode::TokenExpired, "the token has expired"),
             Denied::Outside => Self::Closed(
                 CloseCode::OutOfReach,
-                "the token was signed with an app key that does not allow any of the channels listed in the token",
+                "none of the token's channels is allowed by the app key that signed the token. Check \
+                 the key's `channel_patterns`",
             ),
         }
     }

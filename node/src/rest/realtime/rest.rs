@@ -80,7 +80,7 @@ pub async fn publish(app: State, PathName(channel): PathName, asker: RealtimeCal
         }
     };
     check_metadata(metadata.as_ref(), PEER_METADATA_BYTES_MAX)
-        .map_err(|_| Problem::Invalid("peerMetadata must be an object of at most 4 KiB"))?;
+        .map_err(|_| Problem::Invalid("`peerMetadata` must be an object of at most 4 KiB"))?;
     let message = PeerMessage { by: 0, from: &grant.peer, metadata: metadata.as_ref(), data: &data };
     let publish = Publish { grant: &grant, name: &channel, message, key: request.idempotency_key.as_deref() };
     let meter = app.realtime.meters.configure(of);

@@ -71,7 +71,7 @@ pub async fn create_token(app: State, asker: RealtimeCaller, body: Bytes) -> Han
     let request: TokenRequest = read(&app, &body)?;
     let lifetime_s = request.expires_in_sec.unwrap_or(LIFETIME_S);
     if !(1..=LIFETIME_MAX_S).contains(&lifetime_s) {
-        return Err(wrong("expiresInSec must be from 1 to 86400"));
+        return Err(wrong("`expiresInSec` must be from 1 to 86400"));
     }
     match asker {
         RealtimeCaller::App(backend) => {
@@ -82,7 +82,10 @@ pub async fn create_token(app: State, asker: RealtimeCaller, body: Bytes) -> Han
                 // Reject an unusable token now rather than when its peer connects.
                 let checked = claims.clone().grant(backend.known.key.clone(), app.core.environment.now());
                 checked.map_err(|_| {
-                    wrong("the field `channels` must have at most 100 items, and must include at least one channel that the app key allows")
+                    wrong(
+                        "the field `channels` must have at most 100 items. At least one of the channels \
+                        must match the `channel_patterns` of the app key",
+                    )
                 })?;
             }
             signed(&claims, backend.known.key.name(), &backend.secret)
@@ -113,8 +116,8 @@ fn for_end_user(
     let is_theirs =
         bound.end_users.as_ref().is_some_and(|settings| caller.principal.agent == Some(settings.agent_id));
     let Some(KeyKind::Secret(secret)) = bound.signing_key.as_ref().filter(|_| is_theirs) else {
-        let message = "this agent cannot create end user tokens (tokens with `targets`). Use the key of the agent \
-            whose id is in the app's end_users.agent_id setting";
+        let message = "this agent cannot create end user tokens (tokens with `targets`). Only the agent in the app's \
+            `end_users.agent_id` setting can create these tokens. Use that agent's key";
         return Err(RealtimeError(Problem::ActionNotPermitted, Some(message.into())));
     };
     if request.channels.as_ref().is_some_and(|channels| !channels.is_empty()) {
@@ -131,8 +134,8 @@ async fn for_agent(app: &State, caller: &Caller, request: TokenRequest, lifetime
         || request.permissions.is_some()
     {
         return Err(wrong(
-            "when you create a token for an agent, only peerId and expiresInSec can be set. Remove the \
-             other fields. The token always has the same permissions as the agent",
+            "when you create a token for an agent, only `peerId` and `expiresInSec` can be set. Remove \
+             the other fields. The token always has the same permissions as the agent",
         ));
     }
     let own = caller.agent.as_ref().map(|agent| peer_of(agent.id));
@@ -147,7 +150,7 @@ async fn for_agent(app: &State, caller: &Caller, request: TokenRequest, lifetime
 fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Claims, RealtimeError> {
     let peer = request.peer_id.ok_or_else(|| {
         wrong(
-            "the field peerId is missing. Set it to an id for the person or program that will use the token",
+            "the field `peerId` is missing. Set it to an id for the person or program that will use the token",
         )
     })?;
     if request.targets.is_some() {

@@ -121,7 +121,7 @@ fn no_conversation() -> Refusal {
     Refusal::field(
         ErrorCode::InvalidPayload,
         "conversation",
-        "must be set to the name of a conversation, because the task that makes this request is not \
-         part of a conversation",
+        "must be set to the name of a conversation. There is no default, because the calling task is \
+         not part of a conversation",
     )
 }

@@ -244,15 +244,15 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
                 ListRole::Client => &mut filter.client,
             };
             if side.replace(agent).is_some_and(|named| named != agent) {
-                let message = "this parameter conflicts with another filter. For example, role=provider lists the \
-                     tasks whose provider is your agent, so you cannot also filter by a different \
-                     provider. Remove one of the two filters";
+                let message = "this parameter conflicts with another filter. For example, `role=provider` already \
+                    selects your agent as the provider, so you cannot also specify a different provider. \
+                    Remove one of the two filters";
                 return Err(Refusal::field(ErrorCode::InvalidPayload, "role", message).into());
             }
         }
         (Some(_), None) => {
-            let message = "this parameter filters tasks by whether your agent is their client or provider, but this \
-                request does not identify an agent. Set the X-Agent-ID header";
+            let message = "this parameter selects tasks by an agent's role (client or provider), but the request does \
+                not identify an agent. Set the X-Agent-ID header";
             return Err(Refusal::field(ErrorCode::InvalidPayload, "role", message).into());
         }
     }

@@ -45,7 +45,7 @@ pub async fn read(
     if !Sql::Sqlite(&main).exists(&is_ready, &[]).await? {
         main = migrated(&main).map_err(|error| {
             refused(format!(
-                "cannot make a temporary copy of the source store: {}. Set TMPDIR to use a different folder",
+                "cannot make a temporary copy of the source store: {}. Set `TMPDIR` to use a different folder",
                 problem(error)
             ))
         })?;

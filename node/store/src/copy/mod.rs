@@ -72,7 +72,8 @@ async fn require_empty(sql: &Sql<'_>) -> Result<(), Failure> {
         return Ok(());
     }
     Err(refused(
-        "the target is not empty: it contains users, agents or money. Specify a new folder or an empty database",
+        "the target is not empty: it contains users, agents or money. Copy the store to a new folder or \
+         an empty database",
     ))
 }
 
@@ -92,7 +93,7 @@ pub async fn copy(from: Location<'_>, to: Location<'_>, progress: &dyn Fn(Progre
         }
         // The two may be one database, and the target would wait for the source's locks.
         Location::Postgres(_) if matches!(from, Location::Postgres(_)) && is_empty(&source.main).await? => {
-            Err(refused("the source is empty, so there is nothing to copy. Check the --from option"))
+            Err(refused("the source is empty, so there is nothing to copy. Check the `--from` option"))
         }
         Location::Postgres(settings) => {
             Box::pin(postgres::write(&settings, async |target| fill(target, source).await)).await

@@ -20,7 +20,8 @@ async fn require_unused(sql: &Sql<'_>, side: &str) -> Result<(), Failure> {
         AND EXISTS (SELECT 1 FROM writes WHERE at > now() - interval '1 minute')";
     if sql.exists(used, &[]).await? {
         Err(refused(format!(
-            "the {side} is in use by a node: stop all its nodes first. If they have just stopped, wait a minute"
+            "the {side} is in use by a node: stop all its nodes first. If the nodes have just stopped, \
+             wait a minute"
         )))
     } else {
         Ok(())
@@ -34,7 +35,8 @@ pub async fn read(
     connected(settings, async |sql, _| {
         if !has_store(&sql).await? {
             return Err(refused(
-                "there is no store in the source database. If Muster's tables are in a separate schema, set store.schema",
+                "there is no store in the source database. If Muster's tables are in a separate schema, \
+                 set `store.schema`",
             ));
         }
         require_unused(&sql, "source").await?;

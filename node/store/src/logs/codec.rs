@@ -14,7 +14,7 @@ use crate::damage::is_json;
 pub const LOST_MAX: u64 = 8_192;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a row of chunks is damaged")]
+#[error("a database row that contains stream chunks is damaged")]
 pub struct Damaged;
 
 /// The CRC-32 of these pieces, one after the other.

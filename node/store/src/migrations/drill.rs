@@ -29,8 +29,8 @@ pub(super) async fn check_store(sql: &Sql<'_>) -> Result<(), Failure> {
         sql.execute(mark, &[schema.clone().into()]).await?;
     }
     if sql.exists("SELECT 1 FROM meta WHERE key = 'drilled_at' AND value < ?1", &[schema.into()]).await? {
-        let problem = "this store cannot be upgraded, because it was used to rehearse an upgrade with the setting \
-            drills.next_release. Use a backup from before the rehearsal";
+        let problem = "this store cannot be upgraded, because a test upgrade (the setting `drills.next_release`) has \
+            changed its schema. Restore a backup from before the test";
         return Err(StoreError::Unavailable(problem.into()).into());
     }
     Ok(())

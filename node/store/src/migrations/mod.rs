@@ -269,7 +269,8 @@ async fn run(sql: &Sql<'_>, texts: &[&'static str]) -> Result<(), Failure> {
             Err(failure) if failure.is_lock_conflict() => {
                 if !is_waiting {
                     let problem = StoreError::from(failure);
-                    tracing::warn!(%problem, "a migration is blocked by a table in use; retrying until it is free");
+                    tracing::warn!(%problem, "a migration is blocked, because another database session is using a table; \
+                        retrying until the table is free");
                 }
                 is_waiting = true;
                 tokio::time::sleep(PAUSE).await;

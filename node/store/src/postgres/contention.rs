@@ -99,7 +99,9 @@ impl Contention {
         };
         let late = |_| {
             Err(StoreError::Unavailable(
-                "a lock was held for too long, or the database is not responding".into(),
+                "a database call timed out. Either a lock was held for too long, or the database is not \
+                 responding"
+                    .into(),
             ))
         };
         tokio::time::timeout(self.call_timeout, trying).await.unwrap_or_else(late)

@@ -28,8 +28,8 @@ pub async fn connected<T>(
     let probed = Box::pin(probe(&target, Duration::ZERO)).await;
     let probed = probed.map_err(|error| privileges::explained(error, &target))?;
     if probed.is_pooled {
-        let problem = "the URL points to a pooler in transaction mode. For this command, connect directly to \
-            PostgreSQL, or use a pooler in session mode";
+        let problem = "the URL points to a pooler in transaction mode (such as PgBouncer). For this command, connect \
+            directly to PostgreSQL, or use a pooler in session mode";
         return Err(StoreError::Unavailable(problem.into()).into());
     }
     target.schema = probed.schema;

@@ -44,7 +44,8 @@ async fn count_workers(sql: &Sql<'_>) -> Result<u64, Failure> {
     let refused = |problem: &str| Err(StoreError::Unavailable(problem.into()).into());
     if !sql.exists("SELECT 1 FROM pg_extension WHERE extname = 'citus'", &[]).await? {
         return refused(
-            "the database has no Citus. Run CREATE EXTENSION citus in it, on the coordinator and on each worker",
+            "the database has no Citus extension. Run `CREATE EXTENSION citus` in this database on the \
+             Citus coordinator and on each Citus worker",
         );
     }
     match sql.count("SELECT count(*) FROM citus_get_active_worker_nodes()", &[]).await? {

@@ -92,9 +92,10 @@ async fn read(
     };
     let needs_migration = migrations::check_postgres(&sql, version).await?;
     if needs_migration && owns_tables == Some(false) {
-        return Err(
-            StoreError::Unavailable("must be owner of the tables to migrate them (42501)".into()).into()
-        );
+        return Err(StoreError::Unavailable(
+            "the node's role must be owner of the tables to migrate them (42501)".into(),
+        )
+        .into());
     }
     let foreign = if owns_tables.is_some() { grants::foreign(&sql, trusted).await? } else { Vec::new() };
     if let Some(grant) = foreign.iter().find(|grant| !grant.is_revocable) {

@@ -115,7 +115,7 @@ impl Database {
             tracing::warn!(
                 allowed = probed.connections_max,
                 used,
-                "PostgreSQL allows fewer connections than limits.store_connections_max, so the node \
+                "PostgreSQL allows fewer connections than `limits.store_connections_max`, so the node \
                  uses a smaller connection pool"
             );
         }
@@ -130,7 +130,8 @@ impl Database {
         if pool.read(|c| async move { was_copied(&Sql::Postgres(&c)).await }).await? {
             tracing::warn!(
                 "this store was copied, and the copy may contain newer data. Start the node on the \
-                 copy, or run {UNMARK_COPIED} to keep using this store"
+                 copy, or keep using this store and remove this warning with the SQL statement \
+                 `{UNMARK_COPIED}`"
             );
         }
         let life =
@@ -235,7 +236,10 @@ pub(crate) async fn migrate(sql: &Sql<'_>, schema: Option<&str>, trusted: &[Stri
     let encoding: String =
         sql.one("SELECT current_setting('server_encoding')", &[], |row| row.take()).await?;
     if encoding != "UTF8" {
-        let problem = format!("the database has the encoding {encoding}, but Muster requires UTF8");
+        let problem = format!(
+            "the database has the encoding {encoding}, but Muster requires UTF8. Create a database with \
+            `ENCODING 'UTF8'`"
+        );
         return Err(StoreError::Unavailable(problem).into());
     }
     let exists = "SELECT count(*) FROM pg_namespace WHERE nspname = ?1::text";

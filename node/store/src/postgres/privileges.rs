@@ -23,28 +23,31 @@ pub fn explained(error: StoreError, target: &Target) -> StoreError {
             .map_or_else(|| "public".into(), quoted);
         advice(text, role, target.config.get_dbname().unwrap_or(role), &schema)
     } else if text.ends_with(TOO_MANY_CONNECTIONS) {
-        "the database has no free connections, so raise the CONNECTION LIMIT or max_connections, or \
-         lower limits.store_connections_max on the other nodes"
+        "the database has no free connections. In PostgreSQL, raise the `CONNECTION LIMIT` or \
+         `max_connections`. Alternatively, lower `limits.store_connections_max` on the other nodes"
             .into()
     } else if text.contains("UnknownIssuer") {
-        "the server's certificate is not trusted, so set sslrootcert or store.tls_ca to the certificate \
-         of the CA that signed it"
+        "the server's certificate is not trusted. Find the certificate file of the issuing CA, and set \
+         `sslrootcert` or `store.tls_ca` to that file"
             .into()
     } else if text.contains("UnsupportedCertVersion") {
-        "the server's certificate uses X.509 version 1. Reissue it with a subjectAltName, or set \
-         sslrootcert to that certificate"
+        "the server's certificate uses X.509 version 1, which Muster cannot verify against a CA. \
+         Reissue the certificate with a `subjectAltName`, or set `sslrootcert` to a copy of the \
+         server's own certificate"
             .into()
     } else if text.contains("TLS handshake") && target.config.get_ssl_mode() == SslMode::Prefer {
-        "Muster does not fall back to an unencrypted connection. To connect without TLS, set sslmode=disable"
+        "Muster does not fall back to an unencrypted connection. To connect without TLS, set `sslmode=disable`"
             .into()
     } else if text.contains("TLS handshake") && target.config.get_ssl_negotiation() == SslNegotiation::Direct
     {
-        "sslnegotiation=direct needs PostgreSQL 17 or newer".into()
+        "`sslnegotiation=direct` needs PostgreSQL 17 or newer".into()
     } else if text.contains("password missing") {
-        "add the password or a passfile parameter to store.url. PGPASSWORD is not read".into()
+        "add the password or a `passfile` parameter to `store.url`. The environment variable \
+         `PGPASSWORD` is not read"
+            .into()
     } else if text.contains("unsupported startup parameter") {
-        "poolers such as PgBouncer do not forward this parameter, so remove it from store.url. To \
-         select a schema, set store.schema"
+        "poolers such as PgBouncer do not forward this parameter, so remove it from `store.url`. To \
+         select a schema, set `store.schema`"
             .into()
     } else {
         return error;
@@ -67,9 +70,9 @@ fn advice(text: &str, role: &str, database: &str, schema: &str) -> String {
     }
     if message.contains("owner") {
         return format!(
-            "the tables belong to another role. Start the node as that role after an upgrade, or ask an \
-             administrator to run this in the database {in_database}: REASSIGN OWNED BY that role TO \
-             {role}"
+            "the tables belong to another role. After each upgrade, start the node with the role that \
+             owns the tables. Alternatively, ask an administrator to run this in the database \
+             {in_database}: REASSIGN OWNED BY that role TO {role}"
         );
     }
     if message.contains("table") || message.contains("sequence") {

@@ -44,7 +44,7 @@ pub async fn finalize(settings: &Settings<'_>, limits: &Limits) -> StoreResult<(
 async fn finalize_if_upgraded(sql: &Sql<'_>) -> Result<(), Failure> {
     let older = clocks::any_active_writer_before(newest(Dialect::Postgres));
     let problem = if !sql.exists("SELECT 1 WHERE to_regclass('clocks') IS NOT NULL", &[]).await? {
-        "there is no store in this database. If Muster's tables are in a separate schema, set store.schema"
+        "there is no store in this database. If Muster's tables are in a separate schema, set `store.schema`"
     } else if sql.exists(&format!("SELECT 1 WHERE {older}"), &[]).await? {
         "a node of an older release is still active. Upgrade every node, wait one minute, and try again"
     } else {

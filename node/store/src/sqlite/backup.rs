@@ -104,7 +104,10 @@ impl Partial {
     fn new(path: PathBuf) -> StoreResult<Self> {
         let lock = private_files::open(&beside(&path, ".lock")).map_err(failed("write", &path))?;
         if lock.try_lock().is_err() {
-            return Err(refused(format!("{} is being written by another process", path.display())));
+            return Err(refused(format!(
+                "{} is being written by another process. Wait for that process to finish",
+                path.display()
+            )));
         }
         let file = private_files::open(&path).map_err(failed("write", &path))?;
         // Discard anything left by a killed process.
@@ -134,7 +137,9 @@ fn copy(from: &Path, to: &Path) -> StoreResult<()> {
     let failed = |error: rusqlite::Error| refused(format!("cannot copy {}: {error}", from.display()));
     let connection = Connection::open_with_flags(from, flags).map_err(failed)?;
     configure(&connection)?;
-    let to = to.to_str().ok_or_else(|| refused(format!("{} is not UTF-8", to.display())))?;
+    let to = to
+        .to_str()
+        .ok_or_else(|| refused(format!("the path {} is not UTF-8. Choose another path", to.display())))?;
     connection.execute("VACUUM INTO ?1", [to]).map_err(failed)?;
     Ok(())
 }
@@ -190,7 +195,7 @@ pub fn restore(folder: &Path, file: &Path, replace: bool, now: Timestamp) -> Sto
     let (store, figures) = (folder.join(STORE), folder.join(FIGURES));
     if is_full(&store) && !replace {
         return Err(refused(format!(
-            "{} already contains a store. Pass --overwrite to replace it",
+            "{} already contains a store. Pass `--overwrite` to replace it",
             folder.display()
         )));
     }
@@ -253,7 +258,7 @@ fn settle(path: &Path) -> StoreResult<()> {
         let settled = Connection::open(path)
             .and_then(|connection| connection.pragma_update(None, "journal_mode", "DELETE"));
         if let Err(error) = settled {
-            tracing::warn!(path = %path.display(), %error, "the store being replaced is damaged");
+            tracing::warn!(path = %path.display(), %error, "the store being replaced is damaged; continuing to restore the backup");
         }
     }
     for end in ["-wal", "-shm", "-journal"] {

@@ -51,7 +51,9 @@ pub fn check_name(folder: &Path) -> StoreResult<()> {
     if name.is_empty() {
         refused("is empty. Specify a folder, or `.` for the working directory")
     } else if name.starts_with('~') || name.contains('$') {
-        refused(&format!("is {name}, but `~` and variables are not expanded. Write the full path"))
+        refused(&format!(
+            "is {name}, but `~` and environment variables are not expanded. Write the full path"
+        ))
     } else {
         Ok(())
     }
@@ -66,8 +68,8 @@ pub fn protect(folder: &Path, allow_readable: bool) -> StoreResult<()> {
         Ok(true) => {}
         Ok(false) => tracing::warn!(
             folder = %folder.display(),
-            "other users can list the store's folder, although they cannot read its files. Use chown \
-             and chmod 700 to restrict the folder to the user that runs the node"
+            "other users can list the store's folder, although they cannot read its files. Use `chown` \
+             and `chmod 700` to restrict the folder to the user that runs the node"
         ),
         Err(error) => {
             tracing::warn!(folder = %folder.display(), %error, "cannot check the permissions of the store's folder")
@@ -80,7 +82,7 @@ pub fn protect(folder: &Path, allow_readable: bool) -> StoreResult<()> {
             let Err(error) = private_files::protect(&file) else { continue };
             if !allow_readable {
                 return Err(StoreError::Unavailable(format!(
-                    "{error}. To start anyway, set store.allow_readable_files = true"
+                    "{error}. To start anyway, set `store.allow_readable_files = true`"
                 )));
             }
             tracing::warn!(%error, "the store is readable by other users");

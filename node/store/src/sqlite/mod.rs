@@ -73,7 +73,7 @@ impl Database {
         if mark.exists() {
             tracing::warn!(
                 "this store was copied, and the copy may contain newer data. Start the node on the \
-                 copy, or delete {} to keep using this store",
+                 copy, or keep using this store and delete {} to remove this warning",
                 mark.display()
             );
         }
@@ -199,7 +199,7 @@ pub fn finalize(folder: &Path) -> StoreResult<()> {
     let connection =
         Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(|error| {
             StoreError::Unavailable(format!(
-                "{error}. Specify the store with --config, or with --set store.data_dir=FOLDER"
+                "{error}. Specify the store with `--config`, or with `--set store.data_dir=FOLDER`"
             ))
         })?;
     configure(&connection)?;

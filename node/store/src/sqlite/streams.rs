@@ -55,7 +55,9 @@ pub fn store_chunks(database: &Embedded, task: TaskId, head: Head, chunks: &[Chu
         return Ok(());
     }
     Err(StoreError::Unavailable(
-        "the sequence numbers of the new chunks do not follow the stored chunks".into(),
+        "the new chunks were not stored, because their sequence numbers do not continue from the last \
+         stored chunk"
+            .into(),
     ))
 }
 

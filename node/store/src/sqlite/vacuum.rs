@@ -37,8 +37,8 @@ pub fn convert(connection: &Connection, folder: &Path) -> StoreResult<()> {
         .pragma_update(None, "temp_store_directory", folder.to_string_lossy())
         .and_then(|()| connection.execute_batch("VACUUM"));
     if let Err(error) = converted {
-        tracing::warn!(%error, "the store cannot release unused disk space yet. The node will try again at its next start, and \
-            may need more free disk space");
+        tracing::warn!(%error, "the store cannot release unused disk space yet, because SQLite's `VACUUM` failed. Check that \
+            the disk has free space. The node will try again at its next start");
     }
     connection.pragma_update(None, "temp_store_directory", "").map_err(sql_error)?;
     truncate_log(connection).map(drop)

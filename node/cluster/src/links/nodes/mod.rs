@@ -293,7 +293,8 @@ impl Nodes {
             return self.metrics.refused("address");
         }
         if let Some(connection) = connection.filter(|connection| connection.peer != header.from) {
-            tracing::warn!(peer = %connection.peer, "a node sent a frame under another name; disconnecting");
+            tracing::warn!(peer = %connection.peer, "closing the connection to another node, because that node sent a frame with a different \
+                node as its sender");
             connection.cut.cancel();
             return self.metrics.refused("sender");
         }

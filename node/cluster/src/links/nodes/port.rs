@@ -32,7 +32,7 @@ impl Cluster for Nodes {
         let bytes = match message.encode() {
             Ok(bytes) => Bytes::from(bytes),
             Err(error) => {
-                tracing::error!(%error, "a message to other nodes could not be written");
+                tracing::error!(%error, "cannot encode a message for other nodes, so the message was not sent");
                 return to.len();
             }
         };

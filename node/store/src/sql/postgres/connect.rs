@@ -72,7 +72,7 @@ impl Target {
         let (mut config, mut tls) = super::url::read(settings.url).map_err(refused)?;
         if tls.is_direct && config.get_ssl_mode() == SslMode::Prefer && settings.tls_ca.is_none() {
             return Err(refused(
-                "sslnegotiation=direct needs sslmode=require, verify-ca or verify-full".into(),
+                "`sslnegotiation=direct` needs `sslmode=require`, `sslmode=verify-ca` or `sslmode=verify-full`".into(),
             ));
         }
         if config.get_ssl_mode() == SslMode::Disable {

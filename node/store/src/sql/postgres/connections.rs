@@ -98,7 +98,7 @@ impl Connections {
             }
             PoolError::Timeout(TimeoutType::Wait) => StoreError::Unavailable(
                 "every connection to the database is in use. If this happens often, raise \
-                 limits.store_connections_max"
+                 `limits.store_connections_max`"
                     .into(),
             )
             .into(),
@@ -133,7 +133,7 @@ impl Connections {
         tracing::warn!(
             size,
             "PostgreSQL or its pooler has reached its connection limit. Raise that limit, or lower \
-             limits.store_connections_max"
+             `limits.store_connections_max`"
         );
         let permits = Arc::downgrade(&self.permits);
         runtime::spawn(async move {

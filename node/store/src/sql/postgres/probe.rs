@@ -103,7 +103,9 @@ async fn own_schema(client: &Client) -> Result<Option<String>, Failure> {
     let Some((first, is_of_user)) = names.find(|(name, _)| !name.is_empty() && !name.starts_with("pg_"))
     else {
         return Err(StoreError::Unavailable(
-            "the role's search_path contains no schema; set store.schema".into(),
+            "the role's `search_path` contains no schema; set `store.schema` to the PostgreSQL schema \
+             for Muster's tables"
+                .into(),
         )
         .into());
     };
@@ -116,9 +118,9 @@ async fn own_schema(client: &Client) -> Result<Option<String>, Failure> {
     }
     let (first, with_tables) = (quoted(&first), quoted(&with_tables));
     let problem = format!(
-        "cannot tell which schema to use: the search_path begins with the schema {first}, but Muster's \
-         tables are in {with_tables}. Those tables may belong to another installation. Set store.schema \
-         to {with_tables} to use them, or to {first} to create new tables"
+        "cannot tell which schema to use: the `search_path` begins with the schema {first}, but \
+         Muster's tables are in {with_tables}. Those tables may belong to another installation. Set \
+         `store.schema` to {with_tables} to use them, or to {first} to create new tables"
     );
     Err(StoreError::Unavailable(problem).into())
 }

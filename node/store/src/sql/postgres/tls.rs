@@ -62,14 +62,17 @@ impl Tls {
             versions.into_iter().filter(|(_, is_without)| !is_without).map(|(version, _)| version).collect();
         let builder = ClientConfig::builder_with_provider(tls::provider())
             .with_protocol_versions(&versions)
-            .map_err(|_| "ssl_min_protocol_version is above ssl_max_protocol_version")?
+            .map_err(|_| {
+                "`ssl_min_protocol_version` is above `ssl_max_protocol_version`. Correct one of these \
+                parameters in the database URL"
+            })?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(self.verifier()?));
         let Some(certificate) = &self.certificate else { return Ok(builder.with_no_client_auth()) };
         let chain = tls::certificates(certificate).map_err(|problem| format!("sslcert: {problem}"))?;
         let file = self.key.as_ref().unwrap_or(certificate);
         let key = PrivateKeyDer::from_pem_file(file).map_err(|error| {
-            format!("sslkey: {}: {error}; it must be PEM without a passphrase", file.display())
+            format!("sslkey: {}: {error}. The key file must be PEM without a passphrase", file.display())
         })?;
         // Avoids `with_client_auth_cert`, which cannot read a certificate of X.509 version 1.
         let key =
@@ -99,7 +102,10 @@ impl Tls {
             .allow_unknown_revocation_status()
             .build()
             .map_err(|error| {
-                format!("{error}. Set sslrootcert or store.tls_ca to the certificates to trust")
+                format!(
+                    "{error}. Set `sslrootcert` or `store.tls_ca` to a file that contains the CA \
+                    certificates to trust"
+                )
             })?;
         Ok(Verifier { provider, chain: Some(chain), trusted, checks_name })
     }

@@ -45,7 +45,9 @@ pub(super) fn read(url: &str) -> Result<(Config, Tls), String> {
     )?;
     if config.get_target_session_attrs() == TargetSessionAttrs::ReadOnly {
         return Err(
-            "target_session_attrs=read-only selects a read-only server, but Muster needs to write. Remove the parameter".into()
+            "`target_session_attrs=read-only` selects a read-only server, but Muster needs to write. \
+             Remove the parameter"
+                .into(),
         );
     }
     if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
@@ -126,7 +128,8 @@ impl Read {
             }
             ("sslmode", _) => {
                 return Err(
-                    "sslmode must be disable, allow, prefer, require, verify-ca or verify-full".into()
+                    "`sslmode` must be `disable`, `allow`, `prefer`, `require`, `verify-ca` or `verify-full`"
+                        .into(),
                 );
             }
             ("sslrootcert", file) => self.tls.roots = Some(("sslrootcert", file.into())),
@@ -149,11 +152,11 @@ impl Read {
             ("target_session_attrs", "primary") => self.pass_on(name, name, "read-write")?,
             ("schema" | "currentSchema" | "search_path", _) => {
                 return Err(format!(
-                    "{name} is not a PostgreSQL parameter. Remove it, and set store.schema instead"
+                    "`{name}` is not a PostgreSQL parameter. Remove it, and set `store.schema` instead"
                 ));
             }
             ("pgbouncer", "true" | "false") => {}
-            ("pgbouncer", _) => return Err("pgbouncer must be true or false".into()),
+            ("pgbouncer", _) => return Err("the URL parameter `pgbouncer` must be `true` or `false`".into()),
             _ if WITHOUT_EFFECT.contains(&name) => {}
             _ => self.pass_on(name, name, value)?,
         }
@@ -188,7 +191,7 @@ impl Read {
                 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
             let name = if is_name { name } else { "(name not shown)" };
             return Err(format!(
-                "the parameter {name} is not supported, or has an unsupported value. Remove it from the URL"
+                "the parameter `{name}` is not supported, or has an unsupported value. Remove it from the URL"
             ));
         }
         self.for_driver.push('&');

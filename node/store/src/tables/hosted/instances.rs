@@ -74,7 +74,10 @@ fn read_state(row: &mut Row<'_>) -> Result<Option<Json>, Failure> {
     let cell = row.cell()?;
     if !cell.bytes().is_empty() && !is_json(cell.bytes()) {
         Damage::somewhere_in("hosted_instances").report();
-        return Err(StoreError::Unavailable("the instance's state is damaged".into()).into());
+        return Err(StoreError::Unavailable(
+            "cannot load an instance of a hosted agent, because the instance's state is damaged".into(),
+        )
+        .into());
     }
     cell.get()
 }
