@@ -73,8 +73,8 @@ const RECENT_MS: u64 = 1_000;
 /// Log rate per address, credential and reason.
 const REJECTION_LOG_RATE: Rate = Rate { tokens: 1, period_ms: 60_000, burst: 5 };
 
-const ABSENT: &str = "no credential: send a key or token in the X-API-Key header, or as `Authorization: Bearer TOKEN`. For a \
-    WebSocket, use the query parameter `api_key`, `session_token` or `token`";
+const ABSENT: &str = "no credential: send a key or token in the X-API-Key header, or as `Authorization: Bearer TOKEN`. \
+    For a WebSocket, use the query parameter `api_key`, `session_token` or `token`";
 const REFUSED: &str = "the credential is unknown, revoked or expired, or its agent is suspended or banned. Use a different credential";
 
 impl Authenticator {
@@ -329,13 +329,7 @@ impl Authenticator {
         let _permit = match &lockout {
             Some(lockout) if self.memory.recall(&hash).is_none() => {
                 let permit = lockout.permit().await;
-                let permit = permit.inspect_err(|_| {
-                    self.tell(
-                        from,
-                        None,
-                        "too many requests from this IP address are waiting for a credential check",
-                    )
-                })?;
+                let permit = permit.inspect_err(|_| self.tell(from, None, "credential queue is full"))?;
                 // An earlier request in the queue may have cached the same secret.
                 if let Some(found) = remembered() {
                     return Ok(found);
