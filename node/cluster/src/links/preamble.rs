@@ -226,7 +226,7 @@ fn check(
         let ours = &nodes.cluster;
         return Err(Failure::Refused(format!(
             "{key} belongs to cluster {cluster}, but {} belongs to cluster {ours}. Check that both \
-             nodes use the same database",
+             nodes use the same `cluster.name`",
             nodes.me
         )));
     }
