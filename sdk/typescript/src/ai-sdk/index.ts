@@ -36,11 +36,14 @@ export interface RunOptions {
    */
   approver?: Approver;
   /**
-   * Returns the cost of a model request. A tool can start a nested agent by calling `run` again. The nested agent
-   * inherits this function unless you give it a `cost` option of its own.
+   * A function that calculates the cost of a model request. If a tool calls `run()` to start a nested agent, the nested
+   * agent uses the same function by default.
    */
   cost?: Cost;
-  /** The name under which Muster saves the messages for the next turn. Pass `null` to disable saving. */
+  /**
+   * Muster saves the agent's messages so that the next turn of the conversation can continue from them. This option
+   * sets the name under which the messages are saved. Pass `null` to disable saving.
+   */
   memory?: string | null;
   /**
    * If true, the agent's output is not written to the task's stream. Questions, such as approval requests, still
@@ -83,7 +86,10 @@ export type AgentRunOptions<OPTIONS, TOOLS extends ai.ToolSet, CONTEXT extends C
   Input &
   Omit<ai.AgentCallParameters<OPTIONS, TOOLS, CONTEXT>, "prompt" | "messages">;
 
-/** Runs an AI SDK agent durably on the conversation history, and returns its text or structured output. */
+/**
+ * Runs an AI SDK agent, and returns its text or structured output. By default, the agent receives the conversation
+ * history as its input. Muster records model responses and tool results, so the agent can continue after a crash.
+ */
 export function run<OPTIONS, TOOLS extends ai.ToolSet, CONTEXT extends Context, OUTPUT extends Output>(
   task: WorkerTask<unknown>,
   agent: ai.ToolLoopAgent<OPTIONS, TOOLS, CONTEXT, OUTPUT>,
@@ -141,7 +147,10 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
   return output;
 }
 
-/** Returns the current task. Call this function from code that `run` executes, such as a tool. */
+/**
+ * Returns the current task. Call this function inside a tool, or in other code of an agent that you started with
+ * `run()`.
+ */
 export function currentTask<Input = Json>(): WorkerTask<Input> {
   const task = currentRun.getStore()?.task;
   if (!task)

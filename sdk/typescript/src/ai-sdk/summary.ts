@@ -14,13 +14,13 @@ export interface SummaryOptions {
   afterTurns?: number;
   /**
    * The number of recent turns to keep unsummarised, including the current turn. The default is 3. With `keepTurns: 1`,
-   * the summary becomes part of the user's current message. If your code checks the user's message, for example with a
-   * moderation filter, your code then sees the summary too.
+   * the library inserts the summary into the user's current message. Any code that inspects that message, such as a
+   * moderation filter, therefore sees the summary too.
    */
   keepTurns?: number;
   /**
-   * The model that writes the summary. The default is the agent's model. This option is required if the agent has
-   * `prepareCall` or `prepareStep`.
+   * The model that writes the summary. The default is the agent's model. This option is required if the agent uses the
+   * AI SDK's `prepareCall` or `prepareStep` setting.
    */
   model?: LanguageModel;
   /** The prompt that asks the model for a summary. It is sent after the messages to summarise. */

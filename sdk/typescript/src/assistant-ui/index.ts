@@ -11,8 +11,8 @@ import { attachmentAdapter } from "./attachments.js";
 import { Thread } from "./thread.js";
 
 /**
- * The options of `useMusterRuntime`. Muster does not support the `joinStrategy` option of assistant-ui, because that
- * option would leave outdated text on screen when an answer restarts after a worker crash.
+ * The options of `useMusterRuntime`. Muster does not support the `joinStrategy` option of assistant-ui. After a worker
+ * crash, the next worker can restart the answer, and `joinStrategy` would leave the discarded text on screen.
  */
 export interface MusterRuntimeOptions
   extends Omit<UseAgUiRuntimeOptions, "agent" | "joinStrategy" | "resumeTranscript"> {

@@ -13,7 +13,7 @@ export type Verdict = "ok" | "diverges" | "unchecked" | "unserved" | "resumed";
 export interface Finding {
   verdict: Verdict;
   reason: string | null;
-  /** The name of the step or other operation that the finding refers to. */
+  /** The name of the step or other operation at which the check found a problem. */
   step: string | null;
   problem: string | null;
   advice: string | null;

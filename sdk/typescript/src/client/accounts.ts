@@ -4,9 +4,8 @@
 export interface Balance {
   available: string;
   /**
-   * The amount that is reserved in escrow. The amount includes the money reserved for unfinished tasks that the agent
-   * submitted, and the agent's deposits in payment channels. A payment channel is a prepaid series of small payments to
-   * another agent.
+   * The amount that is reserved in escrow. Escrow contains the money for open tasks that the agent has submitted. It
+   * also contains the agent's deposits in payment channels.
    */
   escrow: string;
   total: string;

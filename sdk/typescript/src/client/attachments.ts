@@ -18,8 +18,8 @@ export interface HistoryFiles {
   /**
    * With `content` (the default), the history includes up to 20 MiB of file content, starting with the newest file. A
    * file that does not fit within that limit is replaced with a short text note. With `reference`, no content is
-   * loaded. With `url`, images, PDFs and audio files are included as signed URLs, so the model provider must be able to
-   * reach Muster.
+   * loaded. With `url`, images, PDFs and audio files are included as signed URLs. The model provider downloads the
+   * files from those URLs, so it must be able to reach your Muster server.
    */
   files?: "content" | "reference" | "url" | undefined;
 }

@@ -29,8 +29,9 @@ export class Conversation {
   /**
    * Sends a message as a new turn, and returns the handle of that turn's task.
    *
-   * The message can be a string, an object with a `parts` list, or a value of the input type that the target declares.
-   * If you omit `target`, the message goes to the same capability or agent as the previous turn.
+   * The message can be a string or an object with a `parts` list. If `target` was created with `taskType`, pass a value
+   * that matches its input schema. If you omit `target`, the message goes to the same capability or agent as the
+   * previous turn.
    */
   send<In extends Schema, Out extends Schema>(
     input: Accepted<In>,
@@ -102,7 +103,10 @@ export class Conversation {
     await this.#api.request("PATCH", this.#path(""), { title });
   }
 
-  /** Cancels all unfinished turns. Set `descendants` to also cancel the background tasks that any turn started. */
+  /**
+   * Cancels all unfinished turns. Pass `descendants: true` to also cancel background tasks, including the tasks that
+   * finished turns left running.
+   */
   async stop({ descendants }: { descendants?: boolean } = {}): Promise<void> {
     await this.#api.request("POST", this.#path("/stop"), { descendants });
   }

@@ -21,8 +21,8 @@ export interface AgentSummary extends Fields {
 /** An agent returned by `discover`. You can pass it as the target of a task, a message or a negotiation. */
 export interface DiscoveredAgent extends AgentSummary {
   /**
-   * The capability that you searched for. If you pass this search result as the target of a task or a negotiation, the
-   * library requests this capability by default.
+   * The capability that you searched for. For example, if you found the agent with `discover("write")`, the value is
+   * "write". When you submit a task to this agent or negotiate with it, the library uses this capability by default.
    */
   capability: string;
 }

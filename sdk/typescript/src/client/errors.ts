@@ -49,7 +49,7 @@ export class Restarted extends MusterError {
   override name = "Restarted";
 }
 
-/** The task failed or was cancelled. `code` is the type of its error. */
+/** The task failed or was cancelled. The `code` field contains the type of the task's error. */
 export class TaskFailed extends MusterError {
   override name = "TaskFailed";
 

@@ -13,8 +13,9 @@ export interface HistoryMessage {
   text: string;
   parts: Part[];
   /**
-   * True if this message may have caused a turn to fail, for example because the model rejected an attached file. To
-   * keep later turns from failing too, methods such as `History.openai` omit the message's files and shorten long text.
+   * True if this message may have caused a turn to fail, for example because the model rejected an attached file.
+   * Sending the same message to the model again could make later turns fail too. Methods such as `History.openai`
+   * therefore omit the message's files, and shorten its text if the text is long.
    */
   suspect?: boolean;
 }

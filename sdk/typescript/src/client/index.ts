@@ -72,7 +72,7 @@ export interface SubmitOptions extends TaskOptions, TurnOptions {
   user?: string;
 }
 
-/** The permissions and claims of an end-user token. */
+/** The permissions and custom values to store in an end-user token. */
 export interface TokenOptions {
   /** The capability names or agent ids to which the user can send messages. */
   targets: string[];
@@ -191,8 +191,9 @@ export class Client {
   }
 
   /**
-   * Returns a signed URL for downloading the file without a key. By default, the URL is valid for one hour. If the file
-   * is not stored in Muster, its URL is returned unchanged.
+   * Returns a signed URL from which anyone can download the file without credentials. By default, the URL is valid for
+   * one hour. If you pass a file that is not stored in Muster, such as an external link, the method returns the file's
+   * existing URL.
    */
   fileUrl(file: FileLike, options?: FileUrlOptions): Promise<string> {
     return new Transfers(this.#api).url(file, options);
@@ -204,26 +205,28 @@ export class Client {
   }
 
   /**
-   * Returns the unanswered questions that your staff must answer. A handler sends a question to your staff, instead of
-   * the end user, with a call such as `task.ask("Which plan?", { to: "owner" })`. The list includes questions from this
+   * Returns the open questions that are addressed to your staff rather than to an end user. To address a question to
+   * your staff, a handler calls `task.ask("Which plan?", { to: "owner" })`. The list includes questions from this
    * client's tasks and from their descendants. The questions of the newest task come first.
    */
   questions(filter: QuestionFilter = {}): Promise<OpenQuestion[]> {
     return listQuestions(this.#api, filter);
   }
 
-  /** Retries, cancels or answers every task of this client that matches the filter. The call is safe to repeat. */
+  /**
+   * Applies one action to all of this client's tasks that match the filter. You can retry the tasks, cancel them, or
+   * answer a question that they have asked. The call is safe to repeat.
+   */
   bulk(action: "retry" | "cancel" | "answer", options: BulkOptions): Promise<BulkResult> {
     return bulk(this.#api, action, options);
   }
 
   /**
-   * Sends an event to this client's tasks that have the given tags, and returns the number of recipients. A matching
-   * task receives the event if the task is unfinished. A failed task also receives the event, unless the task has
-   * already been retried.
+   * Sends an event to this client's tasks that have the given tags, and returns the number of recipients. The event
+   * goes to open tasks, and also to failed tasks that have not been retried yet.
    *
-   * Pass an idempotency `key` to make the call safe to repeat. If a task rejects the event, the call continues with the
-   * remaining tasks and then throws `Conflict`.
+   * Pass an idempotency `key` to make the call safe to repeat. If Muster cannot deliver the event to one task, the
+   * other tasks still receive the event. The call then throws `Conflict`.
    */
   notify(tags: Tags, name: string, body?: unknown, options: NotifyOptions = {}): Promise<number> {
     return notify(this.#api, tags, eventRequest(name, body, options));
@@ -301,8 +304,8 @@ export class Client {
   }
 
   /**
-   * Runs a schedule immediately, even if it is paused. The result contains the `outcome` of the run. It also contains
-   * the new `task_id`, or the `reason` why no task was created.
+   * Runs a schedule immediately, even if it is paused. The `outcome` field of the result shows whether a task started.
+   * If a task started, the `task_id` field contains its id. Otherwise, the `reason` field explains why not.
    */
   async runSchedule(name: string, owner: ScheduleOwner = {}): Promise<ScheduleRun> {
     const path = `${pathOf("schedules", name)}/run${queryOf(owner)}`;

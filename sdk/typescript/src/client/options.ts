@@ -84,9 +84,9 @@ interface CommonOptions {
   /** Key-value labels for filters and rules. Child tasks and retries inherit the tags. */
   tags?: Maybe<Tags>;
   /**
-   * The total number of tries that the task has. A try is used up when the handler fails or the worker is lost. By
-   * default, a task has three tries, and the count is reset whenever a step completes. If you set this option, the
-   * count is never reset.
+   * The number of failed attempts after which the task fails. An attempt fails if the handler throws an error or the
+   * worker dies. By default, a task has three tries, and gets all three back whenever a step completes. If you set
+   * `tries_max`, the limit applies to the whole life of the task instead.
    */
   tries_max?: Maybe<number>;
   /** The maximum usage of the task, as in `{"cost": "0.50"}`. The task and all its descendants share this budget. */
@@ -95,8 +95,8 @@ interface CommonOptions {
   if_spent?: Maybe<OneOf<"wait" | "fail" | "ask">>;
   /**
    * Lets the end user approve budget increases up to this total, as in `{"cost": "2.00"}`. With `if_spent: "ask"`, a
-   * task that has spent its budget asks for more. If the new budget would exceed `user_budget_max`, only your staff can
-   * approve the request.
+   * task requests a budget increase when its budget runs out. If the new budget would exceed `user_budget_max`, only
+   * your staff can approve the request.
    */
   user_budget_max?: Maybe<Amounts>;
 }
@@ -112,20 +112,26 @@ export interface TaskOptions extends CommonOptions {
    * refunds the unused part when the task ends.
    */
   up_to?: Maybe<string | number>;
-  /** Creates the task as a child of the given task. Your agent must be working on that parent task. */
+  /**
+   * Creates the task as a child of the given task. You can use this option only if your agent is currently running the
+   * parent task.
+   */
   parent_task_id?: Maybe<string>;
 }
 
 /** The options of a conversation turn. The option names are the same as in the REST API. */
 export interface TurnOptions extends CommonOptions {
   /**
-   * Earlier messages to import into the conversation, each in the form `{role, parts}`. This option is allowed only in
-   * a turn that starts the conversation, or restarts it from the beginning.
+   * Earlier messages to import into the conversation, each in the form `{role, parts}`. You can use this option only in
+   * the first turn of a conversation, or when you start over with `previous_task_id: null`.
    */
   context?: Maybe<readonly object[]>;
   /** The files to attach to the message. */
   files?: Maybe<readonly Attachment[]>;
-  /** Specifies what happens if another turn has not ended yet: `queue` (the default), `interrupt` or `reject`. */
+  /**
+   * Specifies what happens if an earlier turn is still open. With "queue" (the default), the new turn waits. With
+   * "interrupt", Muster cancels the open turns. With "reject", the request fails.
+   */
   if_busy?: Maybe<OneOf<"queue" | "interrupt" | "reject">>;
   /**
    * The id of the turn that the new turn should follow. Use this option to regenerate an answer or edit a message. For

@@ -9,12 +9,13 @@ type Common = {
   /**
    * A part can be streamed in several fragments. This field is true on the last fragment.
    *
-   * Output that is written after the last fragment starts a new part.
+   * Any later output belongs to a new part.
    */
   done?: boolean | undefined;
   /**
-   * Present if this output comes from delegated work, such as a nested AI agent. Each piece of delegated work is
-   * represented in the stream by a part of type `task`. The `parent` field contains the `id` of that `task` part.
+   * Identifies the nested AI agent or other delegated work that produced this output. For example, a nested agent
+   * appears in the stream as the part `{ type: "task", id: "research" }`. The parts that this agent writes then have
+   * `parent: "research"`.
    */
   parent?: string | undefined;
   /** Additional fields for a specific protocol, such as the AI SDK protocol. */
@@ -53,9 +54,9 @@ export type FilePart = Common & {
   url: string;
   media_type: string;
   /**
-   * The id of the stored file. Normally, the id is part of the `url` field, as in `muster:file:<id>`. The library can
-   * replace that URL with the file's content or with a signed URL. The library then sets `file_id`, so that you can
-   * still identify the file.
+   * The id of the stored file. Normally, the `url` field contains the id, as in `muster:file:<id>`. When you load a
+   * conversation history, the library can replace `url` with the file's content or with a signed URL. In that case,
+   * read the id from `file_id`.
    */
   file_id?: string | undefined;
   size?: number | undefined;
@@ -90,9 +91,9 @@ export type AnswerPart = Common & {
 };
 /**
  * Signals that a new attempt has started. The `keep_seq` field marks the end of the output that is still valid. For
- * example, if `keep_seq` is 7, discard the parts that you have already received with a `seq` of 8 or higher. As an
- * exception, keep all parts of type `wait` or `answer`. If the `restored` field is true, the server was restored from a
- * backup, and you must discard all earlier parts.
+ * example, if `keep_seq` is 7, discard the parts that you have already received with a `seq` of 8 or higher. However,
+ * keep the parts of type `wait` and `answer`, which record the task's questions and their answers. If the `restored`
+ * field is true, the server was restored from a backup, and you must discard all earlier parts.
  */
 export type RestartPart = Common & { type: "restart"; keep_seq: number; restored?: boolean };
 

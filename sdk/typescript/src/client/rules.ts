@@ -4,16 +4,20 @@ import type { Amounts, Tags } from "./options.js";
 
 /** The limits that a rule enforces. */
 export interface RuleLimits {
-  /** The maximum number of tasks that can run at the same time. Set it to 0 to pause the matching tasks. */
+  /**
+   * The maximum number of matching tasks that can run at the same time. Further tasks stay queued. Set the limit to 0
+   * to pause the matching tasks.
+   */
   running?: number;
   /**
-   * The maximum number of submitted tasks that can be unfinished at the same time. Further submissions are rejected
-   * with `open_limit_reached`.
+   * The maximum number of matching tasks that can be open at the same time. Child tasks are not counted. Further
+   * submissions are rejected with `open_limit_reached`.
    */
   open?: number;
   /**
-   * The maximum usage in each period, as in `{"tokens": 100000}`. To limit how many tasks can start in each period, set
-   * a limit named `tasks`, as in `{"tasks": 100}`.
+   * The total amount that the matching tasks can use in each period, as in `{"tokens": 100000}`. Set the period with
+   * the `every` or `every_ms` option. To limit how many tasks can start in each period, set a limit named `tasks`, as
+   * in `{"tasks": 100}`.
    */
   use?: Amounts;
 }
@@ -26,22 +30,30 @@ export interface Rule extends RuleLimits {
   match?: Tags;
   /** The name of a tag, such as `org`. The limits apply separately to each value of this tag. */
   per?: string;
-  /** The length of the period for the limits in the `use` option, in milliseconds. */
+  /**
+   * The period over which usage is counted, in milliseconds. For example, `{ use: { tokens: 1000 }, every_ms: 60_000 }`
+   * allows 1,000 tokens per minute.
+   */
   every_ms?: number;
-  /** Applies the limits in the `use` option per calendar day or month. Use this option instead of `every_ms`. */
+  /**
+   * Counts usage per calendar day or month. For example, `{ use: { tokens: 1000 }, every: "day", then: "wait" }` allows
+   * 1,000 tokens per day. Use this option instead of `every_ms`.
+   */
   every?: "day" | "month";
   /** The time zone that determines when a day or month starts, such as `Europe/Berlin`. */
   time_zone?: string;
   /**
-   * Turns the limits in the `use` option into a budget for each period.
+   * Specifies what tasks do after they have used up the amount that the rule allows for the period. Tasks can wait,
+   * fail, or ask for approval to use more.
    *
-   * The value specifies whether tasks wait, fail or ask for approval when that budget is spent. If you omit the `then`
-   * option, the limits in the `use` option are rate limits.
+   * A rule that has the `then` option is a budget. Without this option, the rule is a rate limit, which only slows
+   * tasks down.
    */
   then?: "wait" | "fail" | "ask";
   /**
-   * If true, tasks are grouped by the tag in the `per` option, and the groups take turns to start tasks. For example,
-   * if `per` is "org", organisations take turns, so a large backlog in one organisation does not block the others.
+   * If true, Muster shares the workers fairly between groups of tasks. For example, with `per: "org"`, Muster starts
+   * tasks from each organisation in rotation. A large backlog in one organisation then does not block the other
+   * organisations.
    */
   fair?: boolean;
   /**

@@ -92,8 +92,8 @@ export interface ScheduleView extends Fields {
   /** The times of up to three upcoming runs. The list is empty while the schedule is paused. */
   next_times: string[];
   /**
-   * The deadline that results from the `latest_ms` option. Calling `schedule` again cannot postpone the run beyond this
-   * time.
+   * The latest time to which you can postpone the run by calling `schedule` again. Muster calculates this time from the
+   * `latest_ms` option.
    */
   latest_at?: string | null;
   /** The last ten runs, newest first. */

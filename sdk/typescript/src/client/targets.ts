@@ -13,7 +13,7 @@ import { isFields } from "./values.js";
 export interface Deal {
   agreementId: string;
   providerAgentId: string;
-  /** The capability that the deal covers, if the terms specify a capability. */
+  /** The capability that the deal covers, or null if the deal does not specify a capability. */
   capability: string | null;
   /** The agreed price, as a decimal string. */
   amount: string;

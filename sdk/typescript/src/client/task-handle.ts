@@ -66,9 +66,10 @@ export class TaskHandle<Output = Json> {
    * Yields the parts of the task's output as they arrive. Each part has a sequence number, `seq`. Throws `TaskFailed`
    * if the task fails or is cancelled.
    *
-   * A `restart` part means that some earlier output is no longer valid, for example because a worker died. Its
-   * `keep_seq` field marks the end of the valid output. For example, if `keep_seq` is 7, discard the parts that you
-   * have already received with a `seq` of 8 or higher. As an exception, keep all parts of type `wait` or `answer`.
+   * A `restart` part means that some earlier output is no longer valid, for example because a worker died. The part's
+   * `keep_seq` field is the sequence number of the last valid part. For example, if `keep_seq` is 7, discard the parts
+   * that you have already received with a `seq` of 8 or higher. However, keep the parts of type `wait` and `answer`,
+   * which record the task's questions and their answers.
    *
    * If the `restored` field of a `restart` part is true, the server was restored from a backup. In that case, discard
    * all earlier parts.
@@ -167,9 +168,9 @@ export class TaskHandle<Output = Json> {
   }
 
   /**
-   * Sends a steering message, which is additional user input for a running task. If the handler is waiting in
-   * `task.ask`, the text is not delivered as a steering message. The text becomes the answer to the first unanswered
-   * question.
+   * Sends a steering message, which is additional user input for a running task. However, if the handler is waiting for
+   * an answer to `task.ask`, Muster uses the text as that answer instead. If several questions are open, the text
+   * answers the first question.
    */
   async send(text: string): Promise<void> {
     await this.#api.request("POST", `${this.#path}/messages`, { content: text, idempotency_key: randomKey() });
@@ -184,8 +185,9 @@ export class TaskHandle<Output = Json> {
   }
 
   /**
-   * Cancels the task and its unfinished child tasks. By default, a background task keeps running if the child task that
-   * started it has already completed. Pass `descendants: true` to cancel those background tasks too.
+   * Cancels the task and its unfinished child tasks. Pass `descendants: true` to also cancel the tasks that completed
+   * children left running. For example, suppose that a child starts task B with `task.start` and then completes. B is
+   * cancelled only if you pass `descendants: true`.
    */
   async cancel({ descendants }: { descendants?: boolean } = {}): Promise<void> {
     await this.#api.request("POST", `${this.#path}/cancel`, { descendants, idempotency_key: randomKey() });
@@ -194,7 +196,8 @@ export class TaskHandle<Output = Json> {
   /**
    * Retries a failed or cancelled task as a new task, which reuses the results of completed steps.
    *
-   * To repeat completed steps, set `from` to the first step that should run again. Pass "start" to repeat all steps.
+   * To repeat completed steps, use the `from` option. For example, `{ from: "draft" }` repeats the step named "draft"
+   * and all later steps. `{ from: "start" }` repeats every step.
    */
   async retry({ from, ...others }: { from?: string | number } = {}): Promise<TaskHandle<Output>> {
     warnOfUnknown("a retry", others, ["from"]);
@@ -206,8 +209,8 @@ export class TaskHandle<Output = Json> {
   }
 
   /**
-   * Returns the steps, questions, child task calls and sleeps that the task has recorded so far. The list does not
-   * include the results of these operations.
+   * Returns the operations that the task has recorded so far: steps, questions, sleeps and calls to child tasks. The
+   * list does not include the results of these operations.
    */
   async steps(): Promise<StepView[]> {
     return this.#api.list(`${this.#path}/steps`);

@@ -14,8 +14,9 @@ export interface TaskSchemas<In extends Schema = AnySchema, Out extends Schema =
   input?: In | undefined;
   output?: Out | undefined;
   /**
-   * The JSON Schema that protocol endpoints and the console show for the input. By default, it is generated from
-   * `input` if the schema library supports that.
+   * A JSON Schema that describes the input. Muster shows this schema in its web console and to clients of protocol
+   * endpoints. By default, the schema is generated from the `input` option, provided that your schema library can
+   * export JSON Schema.
    */
   inputSchema?: object | undefined;
 }

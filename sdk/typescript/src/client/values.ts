@@ -21,9 +21,9 @@ export interface Question extends Fields {
    */
   to?: "client" | "owner";
   /**
-   * Additional fields, including protocol-specific fields. A request for more budget contains
-   * `{"budget": {"total": ..., "more": ...}}`. `total` is the current budget, and `more` is the requested increase.
-   * Both have the form `{"cost": "2.00"}`.
+   * Additional data about the question, such as fields that only one protocol uses. If the task is asking for a larger
+   * budget, `extra.budget.total` is the current budget, and `extra.budget.more` is the requested increase. Both have
+   * the form `{"cost": "2.00"}`.
    */
   extra?: Fields & { budget?: { total: Record<string, string>; more: Record<string, string> } };
 }
@@ -60,7 +60,9 @@ export interface Turn extends Fields {
 /** One item in a list of conversations. */
 export interface ConversationView {
   id: string;
-  /** The name of the conversation. To open the conversation in React, pass this name as `id` to `chatOptions`. */
+  /**
+   * The name of the conversation. To open the conversation in React, call `chatOptions(client, { target, id: name })`.
+   */
   name: string;
   /** The title of the conversation. The default is the beginning of the first message. */
   title: string;
@@ -112,13 +114,16 @@ export interface TaskView {
   trigger?: { from_agent_id: string; message_id?: string | null; expires_at: string };
   questions?: Question[];
   /**
-   * In a cleanup task, this field describes how the original task ended. The original task is the task that registered
-   * the cleanup with `defer`. Only the worker that runs the cleanup receives `output` and `error`.
+   * This field is set only in a cleanup task. If task A registered the cleanup with `task.defer`, the field describes
+   * how A ended. Only the worker that runs the cleanup receives `output` and `error`.
    */
   outcome?: { task_id: string; status: "completed" | "failed" | "cancelled"; output?: unknown; error?: unknown };
 }
 
-/** A recorded step, question, call or sleep. The object also contains all other fields that the REST API returns. */
+/**
+ * One operation that a task has recorded: a step, a question, a sleep or a call to a child task. The object also
+ * contains all other fields that the REST API returns.
+ */
 export interface StepView extends Fields {
   number: number;
   kind: string;

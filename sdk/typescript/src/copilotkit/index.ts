@@ -17,7 +17,10 @@ export interface MusterAgentsOptions {
   url?: string | undefined;
   /** Maps each CopilotKit agent id to a Muster capability name or agent id. */
   targets: Record<string, string>;
-  /** Returns an end-user token. The argument is the user `id` that `identifyUser` returned. */
+  /**
+   * Returns an end-user token. The `user` argument is the user id from the `identifyUser` function that you passed to
+   * `CopilotRuntime`.
+   */
   token: (user: string) => string | Promise<string>;
 }
 
@@ -41,14 +44,14 @@ class MusterRunner {
   }
 
   /**
-   * Always returns true, because no access check is needed here. Muster looks up a thread id only among the current end
-   * user's threads.
+   * Always returns true, because Muster enforces access itself. An end user cannot reach another user's thread, even
+   * with the thread's id.
    */
   isThreadAccessible(): boolean {
     return true;
   }
 
-  /** Runs the agent that is passed in the request, including the middleware that the CopilotKit runtime added. */
+  /** Runs `options.agent`, together with any middleware that CopilotKit has added to that agent. */
   run({
     agent,
     input,

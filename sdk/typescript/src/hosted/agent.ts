@@ -23,38 +23,40 @@ import type { SqlBinding, SqlRow } from "./sql/cursor.js";
 /** The settings of an agent class. Declare them as `static options`. */
 export interface AgentOptions {
   /**
-   * Specifies who can access the instances. With "credential", clients must present a Muster key, token or session.
-   * With "owner", the credential must also belong to the account that owns the class. The default is "anyone".
+   * Specifies who can access the instances. With "credential", clients must authenticate with a Muster key, a token or
+   * a login session. With "owner", the credential must also belong to the account that owns the class. The default is
+   * "anyone".
    */
   // TypeScript widens the literal of a subclass's `static options` to `string`. Muster refuses any other value.
   access?: "anyone" | "credential" | "owner" | (string & {});
   /**
    * Controls what happens if a host dies while it handles a message. If true, Muster delivers the message again after
-   * the instance has restarted on another host. By default, Muster closes the sender's connection with code 1012.
+   * the instance has restarted on another host. If false (the default), Muster does not deliver the message again, and
+   * closes the sender's WebSocket with code 1012.
    */
   again?: boolean;
   /**
-   * If true, every text frame is passed to `onMessage`, and clients receive no automatic messages, such as state
-   * updates.
+   * If true, connections behave as plain WebSockets. Your `onMessage` hook receives every text message, and Muster
+   * sends clients no automatic messages, such as state updates.
    */
   raw?: boolean;
   /**
-   * A host connects to Muster as an agent, and that agent can receive tasks and notifications. This option specifies
-   * which instance of the class handles them, in its `onTask` and `onNotice` hooks. Pass the name of the instance, or
-   * pass `false` if this class should not receive them. If you omit this option and the class defines either hook,
-   * Muster uses the instance named "default".
+   * The name of the instance that handles tasks and notifications. A host connects with an agent key, and Muster passes
+   * that agent's tasks and notifications to a single instance. For example, with `marketplace: "desk"`, the instance
+   * named "desk" receives them in its `onTask` and `onNotice` hooks. If the class defines either hook, the instance
+   * name defaults to "default". Pass `false` to receive no tasks or notifications.
    */
   marketplace?: string | boolean;
   /**
-   * The maximum number of queued tasks that `onTask` handles at the same time. The default is 10. Set it to 0 to claim
-   * no tasks from queues.
+   * The maximum number of tasks that the instance claims from capability queues and runs at once. Further tasks stay
+   * queued. The default is 10. With 0, `onTask` receives only the tasks that are addressed directly to this agent.
    */
   taskSlots?: number;
   /** Whether the instance name is sent to clients when they connect. The default is true. */
   sendIdentityOnConnect?: boolean;
   /** How long an idle instance stays in memory, in milliseconds. The default is 30,000. */
   sleepAfterMs?: number;
-  /** The default retry options for schedules, queued items and the `retry` method. */
+  /** The default retry options for scheduled method calls, queued method calls and `this.retry()`. */
   retry?: RetryOptions;
   /**
    * Accepted for compatibility with Cloudflare's Agents SDK. The options `hibernate`, `keepAliveIntervalMs` and
@@ -159,8 +161,8 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   }
 
   /**
-   * Called after a client has connected and the state has been sent to it. Messages from that client are delivered
-   * after this hook finishes.
+   * Called when a client connects, after Muster has sent the instance's state to that client. Messages from that client
+   * are delivered after this hook finishes.
    */
   onConnect(_connection: Connection, _ctx: ConnectionContext): void | Promise<void> {}
 
@@ -204,9 +206,9 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   onTask?(task: Task): unknown;
 
   /**
-   * Called when the host's Muster agent receives a notification, for example about a new message from another agent.
-   * The host's Muster agent is the agent whose key you passed to `host`. For a `new_message` event, the message is
-   * acknowledged when this hook returns.
+   * Called when Muster sends a notification, for example about a new mailbox message. The hook receives the
+   * notifications for the agent whose key you passed to `host()`. If `event` is "new_message", Muster marks the message
+   * as acknowledged after this hook returns.
    */
   onNotice?(event: string, payload: unknown): void | Promise<void>;
 
@@ -290,7 +292,8 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   }
 
   /**
-   * Returns the schedules that match the criteria. A new schedule is included after its `schedule` call has resolved.
+   * Returns the schedules that match the criteria. A new schedule appears in the list only after
+   * `await this.schedule(...)` has finished.
    */
   getSchedules<T = unknown>(criteria: ScheduleCriteria = {}): Schedule<T>[] {
     return this.#schedules(criteria);
@@ -365,8 +368,8 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   // Life cycle
 
   /**
-   * Keeps the instance in memory. Resolves to a release function. After you call the release function, the instance can
-   * be unloaded again when it is idle.
+   * Keeps the instance in memory. The promise resolves to a function. Call that function when you no longer need the
+   * instance to stay in memory.
    */
   keepAlive(): Promise<() => void> {
     return Promise.resolve(this.#instance.keepAlive());
@@ -378,8 +381,8 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   }
 
   /**
-   * Calls `work` and retries it with increasing delays until it succeeds. If all attempts fail, the last error is
-   * thrown.
+   * Calls the function `work`, and retries it with increasing delays until it succeeds. If all attempts fail, the last
+   * error is thrown.
    */
   retry<T>(work: (attempt: number) => T | Promise<T>, options?: RetryPolicy): Promise<T> {
     return retry(work, { ...this.#instance.hosted.options.retry, ...options }, this.#instance.signal);

@@ -60,7 +60,10 @@ export class Connection<State = unknown> {
     this.#admitted = admitted;
   }
 
-  /** The connection id, followed by the tags that `getConnectionTags` returned. */
+  /**
+   * The tags of this connection. The first tag is always the connection id. The other tags come from your
+   * `getConnectionTags` hook.
+   */
   get tags(): readonly string[] {
     return this.#tags;
   }
@@ -70,7 +73,10 @@ export class Connection<State = unknown> {
     return this.#instance.name;
   }
 
-  /** The state of this connection. Muster stores a structured clone of the value while the connection is open. */
+  /**
+   * The value that you saved with `connection.setState`. Muster stores a copy of the value (a structured clone) until
+   * the connection closes.
+   */
   get state(): State | null {
     return this.#state;
   }

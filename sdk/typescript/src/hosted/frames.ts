@@ -52,7 +52,8 @@ export interface TaskRecord<Input = unknown> {
   client_agent_id: string;
   provider_agent_id: string;
   /**
-   * The number of times that the task has been claimed, starting at 1. Only tasks from a work queue have this field.
+   * The number of times that the task has been claimed, starting at 1. The field is present only if the task was
+   * claimed from a capability's queue.
    */
   attempt?: number;
   audience?: string;

@@ -19,8 +19,8 @@ export const { version } = createRequire(import.meta.url)("../../package.json") 
 const IDLE_CHECK_MS = 500;
 
 /**
- * Checks a request before it reaches an instance. Return a `Response` to reject the request, or a `Request` to replace
- * it. Return nothing to allow the request unchanged.
+ * Checks a request before it reaches an instance. To reject the request, return a `Response`. To send the instance a
+ * modified request, return a new `Request`. Return nothing to allow the request unchanged.
  */
 export type Guard = (
   request: Request,
@@ -31,7 +31,10 @@ export type Guard = (
 export interface HostOptions {
   /** The URL of the Muster server. The default is `MUSTER_URL`. */
   url?: string;
-  /** An agent key, or a function that returns the key for each connection. The default is `MUSTER_KEY`. */
+  /**
+   * An agent key, or a function that returns the key. The host calls the function each time it connects to Muster. The
+   * default is `MUSTER_KEY`.
+   */
   key?: string | KeyFunction;
   /**
    * The maximum number of instances that this host keeps in memory. The default is 10,000, which is also the highest
@@ -41,18 +44,18 @@ export interface HostOptions {
   /** Additional values for `this.env` in every agent. */
   env?: object;
   /**
-   * The default argument for `onStart`. To override the default, pass `props` to the `getAgentByName` call that loads
-   * the instance.
+   * The value that each instance's `onStart` hook receives by default. To start one instance with a different value,
+   * call `getAgentByName(env.Counter, name, { props })`.
    */
   props?: unknown;
   /**
-   * Runs before any data is sent to a new client. If this function returns a 4xx response, the WebSocket is closed with
-   * a code of 4000 plus the HTTP status. For example, status 403 becomes close code 4403.
+   * Checks each new WebSocket connection before the client receives any data. If this function returns a 4xx response,
+   * the WebSocket is closed with a code of 4000 plus the HTTP status. For example, status 403 becomes close code 4403.
    */
   onBeforeConnect?: Guard;
   /**
-   * Checks each HTTP request before `onRequest` runs. Requests that your own code sends with `Stub.fetch` skip this
-   * check.
+   * Checks each HTTP request before `onRequest` runs. The check is skipped when your own code calls an instance
+   * directly, as in `env.Room.getByName("lobby").fetch(request)`.
    */
   onBeforeRequest?: Guard;
 }
@@ -67,11 +70,11 @@ export interface Declared {
   start: (services: Services, start: Frame<"start">) => Run;
 }
 
-/** Connects this process to Muster and runs agent instances. Call `host` to create a host. */
+/** Connects this process to Muster and runs agent instances. Create this object with the `host()` function. */
 export class Host<C extends Classes = Classes> {
   /**
-   * The object that agents see as `this.env`. It contains the environment variables and, for each hosted class, a
-   * `Namespace` object that gives access to the instances of that class.
+   * The object that agents see as `this.env`. It contains the environment variables, and one `Namespace` object for
+   * each hosted class. For example, `env.Counter` gives access to the instances of the class `Counter`.
    */
   readonly env: { [Name in keyof C]: Namespace<InstanceType<C[Name]>> } & Record<string, unknown>;
   /** @internal */
@@ -126,14 +129,17 @@ export class Host<C extends Classes = Classes> {
     this.#run().catch((error: Error) => link.end(error));
   }
 
-  /** Resolves when Muster accepts the host. Rejects with `Refused` if Muster rejects the host permanently. */
+  /**
+   * Resolves when Muster accepts the host. If Muster permanently denies the connection, the promise rejects with a
+   * `Refused` error.
+   */
   get ready(): Promise<void> {
     return this.#services.link.ready;
   }
 
   /**
-   * Resolves after `close()` finishes. Rejects with `Refused` if Muster rejects the host, for example because its key
-   * was revoked.
+   * Resolves after `close()` finishes. The promise rejects with a `Refused` error if Muster denies the connection, for
+   * example because the host's key was revoked.
    */
   get closed(): Promise<void> {
     return this.#services.link.closed;
@@ -201,8 +207,8 @@ function linkUrl(address: string): string {
 }
 
 /**
- * Connects to Muster and hosts the given classes. If this process only calls instances that run elsewhere, call
- * `host()` without classes, and then use `getAgentByName`.
+ * Connects to Muster and hosts the given classes. A process can also connect without hosting anything, in order to call
+ * instances on other hosts. To do so, call `host()` with no arguments, and then use `getAgentByName`.
  */
 export function host<C extends Classes>(classes: C = {} as C, options: HostOptions = {}): Host<C> {
   return new Host(classes, options);

@@ -29,9 +29,15 @@ export type TaskChunk = string | ({ content: string } & ChunkOptions);
 
 /** The argument of `onTask`. It combines the members of `WorkerTask` with the task's fields from the REST API. */
 export interface Task<Input = unknown> extends Omit<TaskRecord<Input>, "attempt" | "price">, WorkerTask<Input> {
-  /** True if another host died while it was handling this task. The output from that host is still in the stream. */
+  /**
+   * True if another host died while it was handling this task. The task's stream still contains the output that was
+   * written before the crash.
+   */
   again: boolean;
-  /** Appends a chunk to the task's stream. Resolves when the send buffer can accept more data. */
+  /**
+   * `send(content)` appends a chunk to the task's stream, and waits only if the send buffer is full.
+   * `send(agent, type, payload)` sends a message to another agent, and returns the message id.
+   */
   send: {
     (content: string, options?: ChunkOptions): Promise<void>;
     /** With an agent and a type, it sends a message, as a worker's task does. */

@@ -12,10 +12,13 @@ import { AgentId, kebab } from "./names.js";
 import { AskError, type Question, type Questions } from "./questions.js";
 import { retry, type RetryOptions } from "./retry.js";
 
-/** The default method types for a stub whose class type is unknown. */
+/**
+ * The type that `getAgentByName` assumes if you do not specify the agent's class. This type allows any method name and
+ * any arguments.
+ */
 type Untyped = Record<string, (...args: unknown[]) => unknown>;
 
-/** The type of an agent method when it is called through a stub. */
+/** The type of an agent method when you call it remotely, through the proxy that `getAgentByName` returns. */
 type Remote<Method> = Method extends (...args: infer Args) => infer Result
   ? Args extends [StreamingResponse, ...infer Rest]
     ? (...args: Rest) => Promise<unknown>
@@ -34,11 +37,11 @@ export type Stub<T = Untyped> = {
   fetch(input: Request | string | URL, init?: RequestInit): Promise<Response>;
 };
 
-/** The options of `getAgentByName` and of a namespace's methods. */
+/** The options of `getAgentByName`, `Namespace.get` and `Namespace.getByName`. */
 export interface StubOptions {
   /**
-   * The argument for the instance's `onStart` hook. The value is used only if the instance is not in memory yet when
-   * your call arrives.
+   * The argument for the instance's `onStart` hook. If the instance is already in memory, `onStart` does not run again,
+   * so the value is ignored.
    */
   props?: unknown;
   /**
@@ -46,7 +49,10 @@ export interface StubOptions {
    * that case. By default, the call is not retried.
    */
   routingRetry?: RetryOptions | false;
-  /** Accepted for compatibility, but ignored. Muster assigns instances to hosts based on load. */
+  /**
+   * This option exists for compatibility with Cloudflare's Agents SDK, and has no effect. Muster assigns instances to
+   * hosts based on load.
+   */
   jurisdiction?: string;
   locationHint?: string;
 }
@@ -72,7 +78,9 @@ export class Namespace<T = Untyped> {
     return new AgentId(randomUUID());
   }
 
-  /** Returns a `Stub`, which is a proxy for calling the methods of the instance with this id. */
+  /**
+   * Returns a proxy object (`Stub`) for the instance that has this id. Use the proxy to call the instance's methods.
+   */
   get(id: AgentId, options?: StubOptions): Stub<T> {
     return this.getByName(id.name, options);
   }

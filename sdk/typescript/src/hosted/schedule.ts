@@ -28,9 +28,8 @@ export interface ScheduleOptions {
   /** The id of the schedule. An existing schedule with the same id is replaced. */
   id?: string;
   /**
-   * Prevents duplicate schedules. If this option is true, the call looks for a schedule with the same method, payload
-   * and timing, and reuses that schedule instead of adding another. The default is true for cron expressions and
-   * intervals.
+   * Prevents duplicate schedules. If true, the call reuses an existing schedule that has the same method, payload and
+   * timing. The default is true for cron expressions and intervals.
    */
   idempotent?: boolean;
   retry?: RetryOptions;

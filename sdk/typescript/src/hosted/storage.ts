@@ -8,8 +8,8 @@ import { KeyValues, type ListOptions } from "./sql/key-values.js";
 /** The instance's SQLite database. */
 interface Sql {
   /**
-   * Runs a query. If the query has several statements, only the last statement receives the `bindings`, and only its
-   * rows are returned.
+   * Runs a query. The query can contain several SQL statements. In that case, the parameter values in `bindings` apply
+   * only to the last statement, and the method returns the rows of that statement.
    */
   exec<Row = SqlRow>(query: string, ...bindings: SqlBinding[]): SqlCursor<Row>;
   /** The size of the database in bytes. */

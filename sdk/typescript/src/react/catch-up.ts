@@ -15,7 +15,7 @@ const RECONNECT_MS = 500;
 /** Longer than `useChat` usually holds back a render. */
 const RENDER_MS = 100;
 
-/** The members of the `useChat` result that Muster uses to keep a chat up to date. */
+/** Muster uses these fields and methods of `useChat` to keep a chat up to date. */
 export interface Chat<Message extends UIMessage> {
   messages: Message[];
   status: ChatStatus;

@@ -18,7 +18,7 @@ export interface ChatAddress {
 export interface ChatOptions<Message extends UIMessage = UIMessage> {
   id: string;
   transport: ChatTransport<Message>;
-  /** Tells `useChat` when to send the user's answers to the task's questions. */
+  /** Returns true when the user has answered the task's questions. `useChat` then sends the answers to Muster. */
   sendAutomaticallyWhen: (chat: { messages: UIMessage[] }) => boolean;
 }
 

@@ -9,7 +9,7 @@ import { asError, type LiveStatus, LOADING, type Update, useLive } from "./live.
 import { steerRunningTurn } from "./steering.js";
 import { patiently, type UserClient } from "./user-client.js";
 
-/** The members of the `useChat` result that `useLiveChat` requires. */
+/** The fields and methods that `useLiveChat` needs from the object that `useChat` returns. */
 export interface ChatHelpers<Message extends UIMessage>
   extends Chat<Message>,
     Pick<AbstractChat<Message>, "id" | "sendMessage" | "regenerate" | "stop"> {}
@@ -22,7 +22,10 @@ export type NewMessage<Message extends UIMessage> =
   | Parameters<AbstractChat<Message>["sendMessage"]>[0]
   | { text?: string; files: ArrayLike<Blob | FileUIPart>; metadata?: Message["metadata"]; messageId?: string };
 
-/** The members that `useLiveChat` adds or overrides in the result of `useChat`. */
+/**
+ * `useLiveChat` returns these fields and methods in addition to those of `useChat`. Some of them, such as `stop`,
+ * replace the `useChat` version.
+ */
 export interface LiveChat<Message extends UIMessage> extends LiveStatus {
   /** The conversation's name. */
   id: string;

@@ -8,8 +8,8 @@ import { type Chunk, Fold } from "./fold.js";
 export interface TaskProgress {
   id: string;
   /**
-   * The status of the task. A task that has started may still appear as `pending` until its first output arrives. The
-   * status then stays `in_progress` even while the task is parked.
+   * The status of the task. A task that has started may still appear as `pending` until its first output arrives. After
+   * the first output, this field shows `in_progress` until the task ends, even while the task is parked.
    */
   status: TaskStatus;
   /** The answer's text so far. */

@@ -154,8 +154,9 @@ export class Follower {
 }
 
 /**
- * Returns the live progress of a task. The task or one of its ancestors must belong to the end user. In `useChat`, an
- * assistant message has the same id as the task that writes it, so you can call `useTask(client, message.id)`.
+ * Returns the live progress of a task. End users can watch only their own tasks and the descendants of those tasks. To
+ * watch the task that writes an assistant message in `useChat`, call `useTask(client, message.id)`. The message and the
+ * task have the same id.
  */
 export function useTask(client: UserClient, id: string | null | undefined): LiveTask {
   const follow = useCallback(

@@ -61,9 +61,9 @@ export interface RunOptions extends SubmitOptions {
    */
   answers?: unknown[] | ((question: Question) => unknown);
   /**
-   * Maps each event name to a list of event bodies. Whenever the task or a child task waits for an event, the test
-   * server sends the next body from the list. If no body is left in the list, the handler's `task.receive` call times
-   * out.
+   * The events to send to the task, grouped by event name, as in `{ paid: [{ amount: 5 }] }`. Whenever the task or a
+   * child task waits for an event, the test server sends the next body from the list. If no body is left in the list,
+   * the handler's `task.receive` call times out.
    */
   events?: Record<string, unknown[]>;
 }
@@ -133,8 +133,8 @@ export class TestServer {
   readonly env: Record<string, string>;
   readonly client: Client;
   /**
-   * The id of the default worker agent, which the test server creates. `serve` runs workers as this agent unless you
-   * pass a different agent.
+   * The id of the agent that the test server creates for your workers. A worker connects as this agent unless you pass
+   * the `agent` option to `serve`.
    */
   readonly workerId: string;
   readonly #node: TemporaryNode;
@@ -202,8 +202,8 @@ export class TestServer {
   }
 
   /**
-   * Adds the amount to two balances: the default worker agent's and the test client's. The worker agent needs money if
-   * your handlers submit child tasks that have a price.
+   * Adds the amount to the balance of the test client. The agent that runs your handlers (`workerId`) receives the same
+   * amount. The worker agent needs money if your handlers submit child tasks that have a price.
    */
   async fund(amount: Amount): Promise<void> {
     for (const id of [this.workerId, await ownId(this.#api)]) await this.#ledger.adjust(id, toMicros(amount));
@@ -250,7 +250,10 @@ export class TestServer {
     return started;
   }
 
-  /** Runs a task and its cleanup tasks until they end, skipping their sleeps. Throws `TaskFailed` if the task fails. */
+  /**
+   * Submits a task, and waits until the task and its cleanup tasks have ended. Calls to `task.sleep` are skipped, so
+   * the test does not wait for them. Throws `TaskFailed` if the task fails.
+   */
   run<In extends Schema, Out extends Schema>(
     target: TaskType<In, Out>,
     input: Accepted<In>,
@@ -296,8 +299,9 @@ export class TestServer {
    * Tests that a handler produces the same outcome after a crash.
    *
    * This method first runs the task normally. The method then repeats the task several times. Each repetition simulates
-   * a worker crash at a different operation of the handler, such as a step. The test fails if a run has a different
-   * outcome, changes the balances differently, or leaves money in escrow.
+   * a worker crash at a different operation of the handler, such as a step. Every repetition must produce the same
+   * outcome and the same agent balances as the normal run, and must leave no money in escrow. Otherwise, the test
+   * fails.
    *
    * Balances are reset between runs, so the final balances reflect a single run. If you pass `conversation`, each
    * additional run uses a separate conversation named `<conversation>-crash-<number>`.
@@ -345,8 +349,8 @@ export class TestServer {
   }
 
   /**
-   * Waits until all tasks are parked, and then checks whether the given worker can continue them. This is the same
-   * check as `muster-agents check`.
+   * Tests whether new handler code can resume the tasks that your old code started. Pass a worker that has the new
+   * code. The method first waits until all open tasks are parked. This is the same check as `muster-agents check`.
    */
   async check(
     worker: Worker,

@@ -22,7 +22,10 @@ const TITLE_CHARS_MAX = 200;
 
 /** The options of `task.post`. */
 export interface PostOptions extends TurnOptions {
-  /** The name of a different conversation to post to. The conversation belongs to the task's end user. */
+  /**
+   * The name of the conversation to post to, instead of the task's own conversation. Muster looks up the name among the
+   * conversations of the task's end user.
+   */
   conversation?: string | undefined;
 }
 

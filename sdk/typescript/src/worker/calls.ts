@@ -29,20 +29,23 @@ const RECORD_CHARS = 600;
 /** The options of a child task. */
 export interface CallOptions extends TaskOptions {
   /**
-   * Identifies this call within the handler. During a replay, the library uses the id to find the child task that the
-   * first run created. Without an id, the library looks for a child with the same target and input.
+   * A name that you choose for this call, such as "translate-title". A replay uses this name to find the existing child
+   * task instead of creating a second child. If you omit `id`, the replay looks for a child with the same target and
+   * input.
    */
   id?: string;
   /**
-   * Copies the child task's output to the parent task's stream as the child writes it. Only `task.call` accepts this
-   * option.
+   * If true, the child's output also appears live in the parent task's stream. Only `task.call` accepts this option.
    */
   stream?: boolean | undefined;
 }
 
 /** The options of `task.map`. */
 export interface MapOptions extends Omit<CallOptions, "stream"> {
-  /** The maximum number of unfinished child tasks at any time. The default is 1,000. */
+  /**
+   * The maximum number of child tasks that this `task.map` call keeps open at once. At the limit, the next child is
+   * submitted only after another child ends. The default is 1,000.
+   */
   limit?: number;
 }
 

@@ -53,15 +53,19 @@ export type TypedHandler<In extends Schema, Out extends Schema> = (
 
 /** The options that control how a worker runs a handler. */
 export interface HandlerOptions {
-  /** The maximum number of tasks that the handler runs at the same time. The default is 10. */
+  /**
+   * The maximum number of tasks that this handler runs at the same time in one worker. Further tasks wait in the queue.
+   * The default is 10.
+   */
   slots?: number;
   /**
-   * The version of the handler. When a task records its first step, Muster stores this version with the task. A handler
-   * with a different version can continue the task only if that handler's `continues` option lists the stored version.
+   * The version of the handler. Use versions to keep incompatible code from replaying older tasks. For example, once a
+   * task has recorded a step on version 1, the task resumes only on version 1 handlers. To let version 2 resume the
+   * task too, give the new handler the option `continues: [1]`.
    */
   version?: number;
   /**
-   * The other versions whose tasks this handler can continue. For example, a handler with
+   * Lets this handler resume tasks that were started by the listed versions of the handler. For example, a handler with
    * `{ version: 2, continues: [1] }` also continues tasks that started on version 1.
    */
   continues?: number[];
@@ -69,9 +73,10 @@ export interface HandlerOptions {
   timeoutMs?: number;
   /**
    * Set this option if the handler relies on local data, such as files. A parked task then resumes on the same worker,
-   * and a conversation's next turn also goes to that worker. The option applies only while the worker is connected.
-   * With `true`, the task waits up to 30 seconds for that worker. A number sets the wait in milliseconds, up to one
-   * hour. After the wait, any worker can claim the task. `task.moved` is true if the task runs on a different worker.
+   * and a conversation's next turn also goes to that worker. If that worker is connected but busy, the task waits for
+   * it. With `sticky: true`, the wait lasts up to 30 seconds. To change the wait, pass a number of milliseconds (at
+   * most one hour). If the wait ends or the worker disconnects, any worker can claim the task. `task.moved` is true if
+   * the task runs on a different worker.
    */
   sticky?: boolean | number | undefined;
 }

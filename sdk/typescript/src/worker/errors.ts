@@ -7,7 +7,10 @@ import { asText } from "../client/values.js";
 
 const ERROR_CHARS_MAX = 6_000;
 
-/** Throw this error in a handler to fail the task without retrying. End users see only the `userMessage`. */
+/**
+ * Throw this error in a handler to fail the task without retrying. End users do not see the error's `message`. To show
+ * them an explanation, set the `userMessage` option.
+ */
 export class Fatal extends Error {
   override name = "Fatal";
   declare readonly userMessage?: string;
@@ -46,8 +49,8 @@ export class Retry extends Error {
 }
 
 /**
- * Runs the step or handler again after a delay, without counting a failed try. Use this error when a model provider
- * reports a rate limit, for example.
+ * Throw this error to run the step or handler again after a delay. Unlike `Retry`, this error does not use up a try.
+ * Use this error when a model provider reports a rate limit, for example.
  */
 export class RetryLater extends Retry {
   override name = "RetryLater";

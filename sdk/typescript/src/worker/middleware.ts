@@ -15,7 +15,7 @@ export interface MiddlewareCall {
 /**
  * A function that wraps handlers and steps.
  *
- * Call `next` to run the wrapped code. `next` rejects if that code fails. It resolves to `undefined` if the task is
+ * Call `next` to run the wrapped code. `next` rejects if that code fails. `next` resolves to `undefined` if the task is
  * parked, cancelled or handed over to another worker. If the middleware returns nothing, the result or error of the
  * wrapped code is passed on unchanged.
  */

@@ -34,17 +34,17 @@ const BACKOFF_MS_MAX = 600_000;
 export interface StepOptions {
   name: string;
   /**
-   * Distinguishes steps that have the same name. A replay must match each step to its recorded result. When steps with
-   * the same name start in a varying order, the library tells them apart by their arguments. If the arguments are
-   * missing, equal or cannot be compared, give each step its own id.
+   * Distinguishes steps that have the same name. For example, if you run one "send" step per order in parallel, pass
+   * the order number as `id`. A replay then finds the right result for each step, even if the steps start in a
+   * different sequence. You can omit `id` if each step has different arguments that the library can compare, such as
+   * strings or numbers.
    */
   id?: string | number;
   /** The previous name of a renamed step. A replay reuses a result that was recorded under that name. */
   formerly?: string;
   /**
    * The number of times to retry the step before its error is passed to the handler. If the handler does not catch that
-   * error, the task fails. Muster lists the task among the dead letters, which are failed tasks that you can inspect
-   * and retry.
+   * error, the task fails. The task then becomes a dead letter, which you can inspect and retry.
    */
   retries?: number;
   /**

@@ -1,9 +1,8 @@
 // Why a handler is interrupted, and how the server's messages map to that.
 
 /**
- * The reason why a handler is being stopped. After `parked` or `shutdown`, the task continues in a new attempt. The
- * value `lost` means that the worker lost the task for a reason that has no value of its own. For example, the worker's
- * claim expired.
+ * The reason why a handler is being stopped. If the reason is "parked" or "shutdown", the task continues later in a new
+ * attempt. The value "lost" covers all remaining reasons, such as an expired claim.
  */
 export type StopReason = "parked" | "cancelled" | "timed_out" | "deadline" | "shutdown" | "lost";
 

@@ -76,7 +76,7 @@ export interface WorkerTask<Input = Json> {
   id: string;
   /** The input that the client submitted. */
   input: Input;
-  /** The `text` field of the input. If the input is a string, this is the input itself. */
+  /** The `text` field of the input. If the whole input is a string, `task.text` is that string. */
   text: string;
   /** The `options` that the client submitted. */
   options: Json;
@@ -111,14 +111,16 @@ export interface WorkerTask<Input = Json> {
   /** The name of the schedule that started this task, and the scheduled start time. */
   scheduledBy: { name: string; dueAt: Date } | null;
   /**
-   * The id of the agent that submitted the task. In a `worker.on` handler, this is the id of the worker's own agent.
+   * The id of the agent that submitted the task. In a `worker.on` handler, this field contains the id of the worker's
+   * own agent. To find out who sent the message, read `task.sender` instead.
    */
   client: string;
   /** The price that the client pays when the task completes, as a decimal string. */
   price: string | null;
   /**
-   * The maximum total that this task can `charge`, as a decimal string. If this task retries a failed task, earlier
-   * charges are subtracted. For example, if the limit was 5 and the failed task charged 2, the retry can charge 3.
+   * The maximum total that the handler can bill with `task.charge`, as a decimal string. In a retry, the maximum is
+   * reduced by the amount that the failed task already charged. For example, if the limit was 5 and the failed task
+   * charged 2, the retry can charge 3.
    */
   upTo: string | null;
   /**
@@ -136,13 +138,13 @@ export interface WorkerTask<Input = Json> {
    */
   readonly stopReason: StopReason | null;
   /**
-   * True if the previous attempt or turn ran on a worker with a different name. On a different worker, the local files
-   * that the earlier run wrote may be missing.
+   * True if the work has moved to a different worker since the previous attempt or conversation turn. Local files that
+   * the handler wrote earlier may then be missing. Muster tells workers apart by their `name` option.
    */
   moved: boolean;
   /**
-   * In a cleanup task, this field describes how the original task ended. The original task is the task that called
-   * `defer`. The field has its status, and its result or error.
+   * This field is set only in a cleanup task. If task A registered the cleanup with `task.defer`, the field contains
+   * the final status of A, together with A's result or error.
    */
   outcome: TaskOutcome | null;
   /** Appends text to the task's output stream. The call waits only if the send buffer is full. */
@@ -156,8 +158,8 @@ export interface WorkerTask<Input = Json> {
     ): Promise<void>;
   };
   /**
-   * Returns the conversation history, including the message of the current turn. Pass a turn id as `after` to get only
-   * the turns after it. Pass `last: 5` to get at most five earlier turns.
+   * Returns the conversation history, including the message of the current turn. To get only the turns that follow a
+   * particular turn, pass `{ after: turnId }`. Pass `last: 5` to get at most five earlier turns.
    */
   history: (options?: { after?: string | undefined; last?: number | undefined } & HistoryFiles) => Promise<History>;
   /** Returns the content of a stored file or a `data:` URL. External URLs are rejected. */
@@ -167,23 +169,26 @@ export interface WorkerTask<Input = Json> {
   /** Downloads a file to `path`. The write is atomic, so a failed download does not leave a partial file. */
   download: (file: FileLike, path: string) => Promise<void>;
   /**
-   * Uploads a file and attaches it to the answer. The upload is recorded as a step, so a replay returns the file that
-   * was already uploaded.
+   * Uploads a file and adds it to the task's output stream. The upload is recorded as a step, so a replay returns the
+   * file that was already uploaded.
    */
   file: (data: FileData, options?: UploadOptions) => Promise<StoredFile>;
-  /** Uploads a file in the same way as `file`, but does not attach it to the answer. */
+  /** Uploads a file. Unlike `task.file`, this method does not add the file to the task's output stream. */
   upload: (data: FileData, options?: UploadOptions) => Promise<StoredFile>;
   /**
-   * Returns a signed URL for downloading the file without a key. By default, the URL is valid for one hour. If the file
-   * is not stored in Muster, its URL is returned unchanged.
+   * Returns a signed URL from which anyone can download the file without credentials. By default, the URL is valid for
+   * one hour. If you pass a file that is not stored in Muster, such as an external link, the method returns the file's
+   * existing URL.
    */
   fileUrl: (file: FileLike, options?: FileUrlOptions) => Promise<string>;
   /**
-   * Returns the value that was last saved with `keep` in this conversation. A value that was saved by a failed or
-   * cancelled turn is ignored. Returns `{}` if no state was saved.
+   * Returns the latest value that an earlier turn of this conversation saved with `task.keep`. A value that was saved
+   * by a failed or cancelled turn is ignored. Returns `{}` if no state was saved.
    */
   state: <State = Fields>(name?: string) => Promise<Partial<State>>;
-  /** Saves a JSON value that later turns can read with `state`. The value is stored only if this turn completes. */
+  /**
+   * Saves a JSON value that later turns can read with `task.state`. The value is stored only if this turn completes.
+   */
   keep: (state: unknown, name?: string) => void;
   /**
    * Runs a function as a durable step, and records its result.
@@ -216,30 +221,29 @@ export interface WorkerTask<Input = Json> {
    */
   idempotencyKey: () => Promise<string>;
   /**
-   * Records usage, as in `use({ tokens: 1840, cost: "0.012" })`. Call this method inside the step that caused the
-   * usage.
+   * Records usage, as in `use({ tokens: 1840, cost: "0.012" })`. Call this method inside the step that does the work,
+   * such as the step that calls the model.
    */
   use: (amounts: UsedAmounts) => Promise<void>;
   /**
    * Waits until your rate limits allow the task to use the given amounts, such as 1,000 tokens. Muster then counts the
    * amounts as usage. You define rate limits with `Client.rule`.
    *
-   * Call this method at the start of a step. A long wait parks the task, and the step then runs again from its
-   * beginning.
+   * Call this method on the first line of a step. If the wait is long, Muster parks the task. When the task wakes up,
+   * any code that precedes this call in the step runs again.
    */
   acquire: (amounts: UsedAmounts) => Promise<void>;
   /**
    * Returns an abort signal for the current step. The returned signal is aborted when the step times out or
-   * `task.signal` is aborted. Inside `task.race`, it is also aborted when another branch finishes first. Call this
-   * method inside a step.
+   * `task.signal` is aborted. If the step competes with other operations in `task.race`, the signal is also aborted
+   * when another operation wins. Call this method inside a step.
    */
   stepSignal: () => AbortSignal;
   /**
    * Asks a person for approval, and returns true if the person approves.
    *
-   * If the approval is for a tool call that you have already written to the stream, pass the tool call's id as `call`.
-   * If you omit `call`, this method writes a new `tool_call` part to the stream, and attaches the approval to that
-   * part.
+   * Each approval refers to a tool call in the task's stream. By default, this method writes a new `tool_call` part for
+   * that purpose. If you have already written the tool call yourself, pass its id, as in `{ call: "call_1" }`.
    *
    * ```ts
    * worker.task("refund", async (task) => {
@@ -349,8 +353,8 @@ export interface WorkerTask<Input = Json> {
    * Starts a conversation turn with a message that is hidden from the end user. The `instruction` argument is that
    * message, such as "Tell the user that the report is ready". The end user sees only the answer.
    *
-   * By default, the turn is added to this task's conversation. In a child task, this means the conversation of the
-   * top-level task. Pass `conversation` to choose a different conversation.
+   * By default, the turn is added to this task's conversation. A child task uses the conversation of its root task.
+   * Pass `conversation` to choose a different conversation.
    */
   post: {
     <In extends Schema, Out extends Schema>(
@@ -360,8 +364,8 @@ export interface WorkerTask<Input = Json> {
     (instruction: unknown, options?: PostOptions & { target?: string }): Promise<void>;
   };
   /**
-   * Sets the title of this task's conversation. In a child task, this means the conversation of the top-level task.
-   * Surrounding whitespace is removed, and the title is truncated to 200 characters.
+   * Sets the title of this task's conversation. A child task uses the conversation of its root task. Surrounding
+   * whitespace is removed, and the title is truncated to 200 characters.
    */
   setTitle: (title: string) => Promise<void>;
   /**
@@ -383,9 +387,9 @@ export interface WorkerTask<Input = Json> {
   deleteSchedule: (name: string) => Promise<boolean>;
   /**
    * Runs several named operations concurrently, and returns the name and result of the first to finish. Each operation
-   * is called a branch. For example, one branch can wait for an approval while another branch sleeps for an hour. When
-   * the first branch finishes, Muster cancels any questions, child tasks and sleeps that the other branches are waiting
-   * for.
+   * is called a branch. For example, one branch can wait for an approval while another branch sleeps for an hour. As
+   * soon as one branch finishes, the other branches stop waiting: Muster cancels their open questions, child tasks and
+   * sleeps.
    */
   race: <Branches extends Record<string, () => unknown>>(
     branches: Branches,
@@ -407,7 +411,8 @@ export interface WorkerTask<Input = Json> {
   /**
    * Waits for the next event with this name, and returns it. Events that arrived before this call are also delivered.
    *
-   * If `timeoutMs` expires, the method returns `default`. If you did not pass `default`, it throws `TimedOut`.
+   * If no event arrives within `timeoutMs`, the method throws `TimedOut`. To get a fallback value instead of the error,
+   * set the `default` option.
    */
   receive: {
     <Body = Json, Default = null>(
@@ -416,7 +421,10 @@ export interface WorkerTask<Input = Json> {
     ): Promise<TaskEvent<Body> | Default>;
     <Body = Json>(name: string, options?: { timeoutMs?: number }): Promise<TaskEvent<Body>>;
   };
-  /** Returns a secret callback URL. Each POST request to the URL sends this task an event with the given name. */
+  /**
+   * Returns a secret callback URL. When another system sends a POST request to the URL, this task receives an event
+   * with the given name. Wait for the event with `task.receive(name)`.
+   */
   url: (name: string) => Promise<string>;
   /**
    * Yields steering messages, which users send while the task is running. With `wait: false`, the method yields only
@@ -456,8 +464,8 @@ export interface WorkerTask<Input = Json> {
   /**
    * Negotiates a price with an agent, and returns the signed deal. Throws `NoDeal` if no agreement is reached.
    *
-   * The negotiation starts at `offer`, and the agreed price never exceeds `limit`. By default, `limit` equals `offer`.
-   * To hire the agent, pass the deal to `call`.
+   * The `offer` option is the first price to propose, and the `limit` option is the highest price to accept. By
+   * default, `limit` equals `offer`. To hire the agent, pass the deal to `task.call`.
    *
    * ```ts
    * worker.task("hire-writer", async (task) => {

@@ -46,8 +46,8 @@ const HANDLER_OPTIONS = ["slots", "version", "continues", "timeoutMs", "sticky",
 const CAPABILITY_OPTIONS = [...HANDLER_OPTIONS, "price", "floor", "handoffs"];
 
 /**
- * Marks options that have no schemas. This type prevents the compiler from choosing the untyped overload for a typed
- * handler.
+ * Handler options that have no `input` or `output` schema. TypeScript uses this type to choose the right overload of
+ * `worker.task` and `worker.on`.
  */
 type NoSchemas = { input?: undefined; output?: undefined };
 type AnyHandler = (task: Json, input?: Json) => unknown;
@@ -142,8 +142,8 @@ export class Worker {
   on(type: "offer", options: HandlerOptions, handler: Deciding<OfferInput, boolean | Amount>): this;
   /**
    * `worker.on(type, handler)` registers the handler for messages of the given type, such as "note". Each message runs
-   * as a task, with the payload in `task.input`. The message is acknowledged if the task completes, and rejected if the
-   * task fails.
+   * as a task, with the payload in `task.input`. If the task completes, Muster marks the message as acknowledged. If
+   * the task fails, Muster marks the message as rejected.
    *
    * ```ts
    * worker.on("note", (task) => {
@@ -168,7 +168,8 @@ export class Worker {
 
   /**
    * Registers a function that wraps every run of a handler and every try of a step. During a replay, middleware is not
-   * called for steps that have already finished. The first middleware that you register is the outermost.
+   * called for steps that have already finished. If you register several functions, the first function wraps the
+   * second, and so on.
    */
   middleware(middleware: Middleware): this {
     if (typeof middleware !== "function")
@@ -222,9 +223,9 @@ export class Worker {
   /**
    * Starts a graceful shutdown.
    *
-   * The worker stops claiming tasks. Each running task finishes its current step, and then goes back to the queue. When
-   * `drainTimeoutMs` expires or you call `stop` again, the remaining handlers are interrupted. They then have five
-   * seconds to clean up.
+   * The worker stops claiming tasks. Each running task finishes its current step, and then goes back to the queue.
+   * Handlers that are still running after `drainTimeoutMs` are interrupted. To interrupt them sooner, call `stop`
+   * again. Interrupted handlers have five seconds to clean up.
    */
   stop(): void {
     this.#stops += 1;
