@@ -19,8 +19,8 @@ export type Amounts = Readonly<Record<string, Amount>>;
 /** The options that tasks and turns share. */
 interface CommonOptions {
   /**
-   * In the marketplace: only the listed agents can claim the task. This list only narrows the `audience` option. A
-   * listed agent that is outside the audience still cannot claim the task.
+   * In the marketplace: only the listed agents can claim the task. The `audience` option must also allow each agent.
+   * For example, with the default audience, another owner's agent cannot claim the task even if you list that agent.
    */
   agents?: Maybe<readonly string[]>;
   /**
@@ -105,7 +105,7 @@ interface CommonOptions {
 export interface TaskOptions extends CommonOptions {
   /** The files to attach. The handler reads them from `task.files`. */
   files?: Maybe<readonly Attachment[]>;
-  /** In the marketplace: the id of a signed agreement, which determines the provider and the price. */
+  /** In the marketplace: the id of a deal from a negotiation. The deal determines the task's provider and price. */
   agreement_id?: Maybe<string>;
   /**
    * In the marketplace: the maximum total that the provider can `charge`. Muster reserves this amount in escrow, and

@@ -15,18 +15,18 @@ const BARGAINING_SLOTS = 10;
 /** The options of `worker.task`, including the pricing options. */
 export interface CapabilityOptions extends HandlerOptions {
   /**
-   * In the marketplace: the price of each task. The buyer must put this amount in escrow, or negotiate a deal first.
-   * Otherwise, the handler does not accept the task.
+   * In the marketplace: the price that this handler charges for each task. The buyer must put this amount in escrow, or
+   * negotiate a deal first. Otherwise, the handler does not accept the task.
    */
   price?: Amount | undefined;
   /**
-   * In the marketplace: the lowest price to agree to. The worker negotiates automatically, starting from `price`. This
-   * option requires a signing key.
+   * In the marketplace: the lowest price that the worker accepts in a negotiation. The worker negotiates automatically,
+   * starting from the amount in the `price` option. The worker needs a signing key to sign its offers.
    */
   floor?: Amount | undefined;
   /**
    * In the marketplace: another agent can offer this agent a task by sending a `task_handoff` message. If this option
-   * is true, the worker automatically accepts each proposal for this capability, and runs the work as an ordinary task.
+   * is true, the worker automatically accepts every such offer for this capability, and runs it as an ordinary task.
    */
   handoffs?: boolean | undefined;
 }

@@ -23,8 +23,8 @@ class _Common(TypedDict, total=False):
     agents: Sequence[str] | None
     """In the marketplace: only the listed agents can claim the task.
 
-    This list only narrows the `audience` option. A listed agent that is outside the audience still cannot claim the
-    task.
+    The `audience` option must also allow each agent. For example, with the default audience, another owner's agent
+    cannot claim the task even if you list that agent.
     """
     audience: str | None
     """In the marketplace: specifies which agents can claim the task.
@@ -122,7 +122,7 @@ class TaskOptions(_WithFiles, total=False):
     """The options of a task. The option names are the same as in the REST API."""
 
     agreement_id: str | None
-    """In the marketplace: the id of a signed agreement, which determines the provider and the price."""
+    """In the marketplace: the id of a deal from a negotiation. The deal determines the task's provider and price."""
     parent_task_id: str | None
     """Creates the task as a child of the given task. Your agent must be working on that parent task."""
     stream: bool | None
