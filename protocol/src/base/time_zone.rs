@@ -43,8 +43,8 @@ pub fn parse(name: &str) -> Result<TimeZone, Refusal> {
         format!("must be a full time zone name, such as {example}, not an abbreviation or an offset");
     if let Some(zone) = fixed_zone(&typed) {
         message = format!(
-            "{message}. For a fixed offset without daylight saving time, use {zone} (Etc/GMT names \
-                reverse the sign of the offset)"
+            "{message}. For a fixed offset without daylight saving time, use {zone} (the sign is \
+                reversed on purpose)"
         );
     }
     Err(Refusal::field(ErrorCode::InvalidPayload, "time_zone", message))

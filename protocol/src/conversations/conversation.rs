@@ -302,8 +302,7 @@ impl Conversation {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "context",
-                "is allowed only for a turn that starts a new history. This turn follows an earlier \
-                 turn, so omit the `context` field",
+                "is allowed only for a first turn. This turn follows an earlier turn, so omit `context`",
             ));
         }
         self.check_length(limits)?;
@@ -320,8 +319,8 @@ impl Conversation {
             }
             IfBusy::Wait if turn.cannot_be_resent && instructions >= OPEN_INSTRUCTIONS_MAX => {
                 let message = format!(
-                    "this conversation has reached its limit of {OPEN_INSTRUCTIONS_MAX} waiting turns \
-                     that use the `instruction` field. Retry after one of those turns has ended"
+                    "too many turns sent with `instruction` are still open. The limit is \
+                     {OPEN_INSTRUCTIONS_MAX} per conversation. Try again after a turn has ended"
                 );
                 Err(Refusal::saying(ErrorCode::LimitReached, message))
             }

@@ -292,7 +292,7 @@ impl EndUser {
         {
             return Ok(());
         }
-        Err(Refusal::field(ErrorCode::Forbidden, "capability", "is not one of this agent's capabilities"))
+        Err(Refusal::field(ErrorCode::Forbidden, "capability", "is not offered by the target agent"))
     }
 
     /// The target of a first turn that names none: the app's usual one, or the only one that this user has.

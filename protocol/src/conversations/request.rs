@@ -278,8 +278,8 @@ impl TurnRequest {
             let field = if self.previous_task_id.is_some() { "previous_task_id" } else { "if_busy" };
             return Err(invalid(
                 field,
-                "cannot have this value together with the `instruction` field. Only a turn sent with \
-                 `message` can replace or interrupt other turns",
+                "would replace or interrupt other turns, which is not allowed with `instruction`. \
+                 Send `message` instead of `instruction`",
             ));
         }
         Ok(self.instruction.as_ref())

@@ -32,7 +32,7 @@ pub(super) fn read_part(sent: &Object, extra: Object) -> Result<Part, Refusal> {
     } else if sent.fields().any(|(name, _)| name == "data") {
         (data_part("data", &sent.json("data")), &["metadata", "mediaType", "filename"])
     } else {
-        return Err(invalid("parts", "must each have one of the fields `text`, `raw`, `url` or `data`"));
+        return Err(invalid("parts", "contains a part that has no `text`, `raw`, `url` or `data` field"));
     };
     Ok(A2A.with_extra(part, extra.with("part", &sent.only(own).unless_empty())))
 }

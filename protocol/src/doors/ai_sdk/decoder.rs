@@ -283,7 +283,7 @@ impl Decoder for StreamDecoder {
                 return failed(Failure {
                     retry_in_ms: Some(0),
                     ..Failure::transient(
-                        "the AI SDK server retracted output that it had already streamed (a `reset-step` event), so this attempt failed",
+                        "the AI SDK server discarded its partial answer (a `reset-step` event). Restarting the answer requires a new attempt",
                     )
                 });
             }

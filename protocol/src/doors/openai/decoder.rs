@@ -177,7 +177,7 @@ impl Decoder for ChunkDecoder {
         if event.has("type") && !event.has("choices") && event.kind() != "ping" {
             return Err(invalid(
                 "choices",
-                "is missing. An OpenAI chat completion event must have a `choices` field, so check the URL and `--protocol`",
+                "is missing from an event. Check that the URL points to an OpenAI Chat Completions API, or change `--protocol`",
             ));
         }
         choices.first().map(|choice| self.choice(choice, parts)).transpose()?;

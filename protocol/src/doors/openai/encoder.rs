@@ -217,8 +217,8 @@ impl Encoder for CompletionEncoder {
         if !discarded.iter().any(|part| part.is_answer_text() && self.sent.contains_key(&seq_of(part))) {
             return Flow::Continue;
         }
-        let message = "the worker was lost while it was answering. The answer cannot start over, because this \
-            protocol cannot retract streamed text. Send the request again";
+        let message = "the worker stopped partway through its answer, and this protocol \
+            cannot retract streamed text. Discard the partial answer and send the request again";
         events.push(error("server_error", "stream_restarted", message, None));
         Flow::End
     }

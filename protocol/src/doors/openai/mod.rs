@@ -21,9 +21,9 @@ use crate::base::json::Json;
 use crate::streams::part::Part;
 use crate::tasks::record::Ending;
 
-const NO_SUCH_ROUTE: &str = "this route is not supported: only /openai/v1/responses, /openai/v1/chat/completions and \
-    /openai/v1/models are available. Listing and editing items of a conversation is not supported. To \
-    create a conversation, specify its name in a request. To upload files, use /api/v1/files";
+const NO_SUCH_ROUTE: &str = "this route is not supported. Use /openai/v1/responses, /openai/v1/chat/completions or \
+    /openai/v1/models. Upload files to /api/v1/files. A conversation is created automatically on first use, \
+    and has no route for listing or editing items";
 
 pub const OPENAI: Protocol = Protocol("openai");
 

@@ -34,7 +34,7 @@ impl Claimed {
                 let fail = |call: String| {
                     Part::new(PartKind::ToolResult)
                         .with("call", &call)
-                        .with("error", "the call has no result")
+                        .with("error", "this tool call did not return a result")
                 };
                 let missing = open_calls(&message.parts).into_iter().map(fail);
                 message.parts =
@@ -98,7 +98,7 @@ fn cut_long_text(part: &mut Part) {
             let field = if part.kind == PartKind::Answer { "value" } else { "output" };
             cut_field("error").or_else(|| cut_field(field)).map(|text| {
                 let emptied = part.clone().with(field, &Json::null()).with("extra", &Json::empty_object());
-                emptied.with("error", &format!("the call has run, but its result is cut: {text}"))
+                emptied.with("error", &format!("the tool ran, but its result was truncated: {text}"))
             })
         }
         _ => None,
