@@ -64,7 +64,8 @@ impl Continuation {
         let advice = if self.notes.list(oldest.id).await?.iter().any(|note| is_steering(old, note)) {
             "submit it again with its steering messages"
         } else if is_continued && oldest.queue.is_some_and(|record| record.links.has_children) {
-            "retry it with `from: 0`, which runs its children again"
+            "to retry it again, pass `from: 0`. All of its steps and children will then run \
+             again"
         } else {
             return Ok(());
         };

@@ -54,8 +54,8 @@ impl TaskFactory {
         if let Some(field) = agreement.map(|_| "agreement_id").or(request.up_to.map(|_| "up_to"))
             && links.as_ref().is_some_and(|links| links.parent().is_none())
         {
-            let message =
-                "cannot be used for a conversation turn, because a negotiated deal pays for only one task";
+            let message = "cannot be used for a conversation turn. To use a negotiated price, submit a task \
+                 outside the conversation";
             return Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         }
         let is_filled_in = agreement.is_some() || request.capability.is_empty();

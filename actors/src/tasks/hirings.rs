@@ -113,7 +113,8 @@ impl Hirings {
         hiring.status.check_retry()?;
         let old = self.context.store.task(hiring.task).await?;
         if old.parent().is_some() {
-            let message = "this hiring cannot be retried, because its task is a child task. Retry the task instead, or hire the agent again";
+            let message = "this hiring created a child task, so it cannot be retried through this endpoint. \
+             Use POST /api/v1/tasks/<id>/retry, or hire the agent again";
             return Err(Refusal::saying(ErrorCode::HiringNotActive, message));
         }
         let agent = self.admission.provider(client, hiring.agent).await?;

@@ -39,10 +39,14 @@ impl Reassignment {
     pub async fn reassign(&self, client: &Agent, task: TaskId, provider: AgentId) -> Result<Task, Refusal> {
         let before = self.context.store.task_without_input(task).await?;
         if before.agreement().is_some() || before.trigger().is_some() {
+            let reason = if before.agreement().is_some() {
+                "its price was negotiated with the current provider"
+            } else {
+                "it responds to a message, offer or vote that was sent to the current provider"
+            };
             return Err(Refusal::saying(
                 ErrorCode::TaskNotActive,
-                "this task cannot be reassigned to another agent. Either its price was negotiated \
-                 with the current provider, or it handles a message, offer or vote for that provider",
+                format!("this task cannot be reassigned, because {reason}"),
             ));
         }
         let provider = self.admission.provider(client, provider).await?;

@@ -75,8 +75,8 @@ impl Retries {
             if id != requested && refusal.field.as_deref() == Some("from") {
                 refusal.message = refusal.message.map(|text| {
                     format!(
-                        "{text}. This task was already retried, and its latest retry is the task \
-                         {id}. When you set `from`, retry that task instead"
+                        "{text}. This error is about the task {id}, which is the latest retry of your task. \
+                         Send your next retry request to {id}"
                     )
                 });
             }
@@ -94,8 +94,8 @@ impl Retries {
             Err(error) => return Err(error.into()),
         };
         let message = format!(
-            "is missing. This task was already retried as {id}, which {reason}, so Muster cannot \
-             continue from that retry. Set the `from` field to the first step to run again"
+            "is required, because the latest retry of this task ({id}) {reason}. Set `from` to \
+             the first step that should run again"
         );
         Err(Refusal::field(ErrorCode::InvalidPayload, "from", message))
     }

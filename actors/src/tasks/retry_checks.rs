@@ -30,8 +30,8 @@ impl RetryChecks {
                 && self.is_open(retry).await?
             {
                 return refused(format!(
-                    "an ancestor of this task is being retried as {retry}, and that retry may run \
-                     this task again. Wait until {retry} has ended, then retry this task if necessary"
+                    "an ancestor of this task is being retried as {retry}. Wait for that retry to end \
+                     before you retry this task"
                 ));
             }
         }
@@ -59,8 +59,8 @@ impl RetryChecks {
         }
         // A task outside the tree would outlast the conversation's deletion.
         if child.queue.as_ref().is_some_and(|record| record.links.conversation.is_some()) {
-            let message = "this child task belongs to another owner's conversation, so you cannot retry it \
-                directly. Instead, retry the turn that created it";
+            let message = "you cannot retry this child task, because it belongs to another owner's \
+             conversation. Ask that owner to retry the turn";
             return Err(Refusal::saying(ErrorCode::TaskNotActive, message));
         }
         Ok(None)
@@ -92,8 +92,8 @@ impl RetryChecks {
         kept.retain(|record| !inheritance.dropped.contains(&record.number));
         if open == earlier && has_url(&kept) || self.continues_child_with_url(old.id, kept).await? {
             let message = format!(
-                "this retry would reuse a callback URL that another retry, {open}, is still using. \
-                 Cancel that retry first, or set `from` to 0 to run all steps again"
+                "this retry needs a callback URL that the task {open} is still using. Cancel that \
+                 task first. Alternatively, set `from` to 0 to run all steps again"
             );
             return Err(Refusal::field(ErrorCode::InvalidPayload, "from", message));
         }

@@ -241,17 +241,17 @@ impl ClusterConfig {
                  network, you can set `cluster.allow_plaintext = true` instead.",
             );
         }
-        let times = self.heartbeat_ms >= 100
-            && self.suspect_after_ms >= 2 * self.heartbeat_ms
-            && self.down_after_ms > self.suspect_after_ms
-            && self.down_after_ms <= 600_000;
-        if !times {
-            return named(
-                "heartbeat_ms",
-                "must be at least 100, and at most half of `cluster.suspect_after_ms`. In addition, \
-                 `cluster.down_after_ms` must be greater than `cluster.suspect_after_ms`, and at most \
-                 600000.",
-            );
+        if self.heartbeat_ms < 100 {
+            return named("heartbeat_ms", "must be at least 100");
+        }
+        if self.heartbeat_ms > self.suspect_after_ms / 2 {
+            return named("heartbeat_ms", "must be at most half of `cluster.suspect_after_ms`");
+        }
+        if self.down_after_ms <= self.suspect_after_ms {
+            return named("down_after_ms", "must be greater than `cluster.suspect_after_ms`");
+        }
+        if self.down_after_ms > 600_000 {
+            return named("down_after_ms", "must be at most 600000");
         }
         Ok(())
     }

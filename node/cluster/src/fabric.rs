@@ -162,8 +162,8 @@ impl Connections {
                 self.watcher.opened(&connection);
             }
             _ => {
-                tracing::warn!(peer = %connection.peer, claimed, "closing a connection, because another node sent an identity that differs from the \
-                    identity in its connection handshake");
+                tracing::warn!(peer = %connection.peer, claimed, "closing the connection to another node, because that node identified itself with \
+                 an unexpected name");
                 connection.cut.cancel();
             }
         }

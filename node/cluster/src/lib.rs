@@ -42,8 +42,8 @@ pub fn identity(config: &ClusterConfig, environment: &Environment) -> Result<Nod
     };
     if !is_name(&name) {
         return Err(ConfigError(format!(
-            "cluster.node: set a name for this node. The host name {name:?} cannot be used, because a \
-             node name must have 1 to 128 letters, digits, '.', '-' or '_'"
+            "cluster.node: the host name {name:?} is not a valid node name. Set `cluster.node` \
+             to a name of 1 to 128 letters, digits, '.', '-' or '_'"
         )));
     }
     Ok(NodeKey { name: name.into(), incarnation: environment.now().unix_ms_unsigned() })

@@ -74,8 +74,8 @@ fn refused(message: &str) -> Refusal {
 
 fn invalid() -> Refusal {
     refused(
-        "the token is invalid or revoked, or its app does not allow end users. Get a new token, and check \
-        the app's `end_users` setting",
+        "the token is invalid or revoked. Get a new token. If the new token also fails, \
+         check that the app's `end_users` setting allows end users",
     )
 }
 
@@ -120,9 +120,8 @@ impl EndUserAuthenticator {
             checked.map_err(|denied| if denied == Denied::Expired { expired() } else { invalid() })?;
         let targets = claims.targets.ok_or_else(|| {
             refused(
-                "the token has no `targets` claim, so it works only with the realtime API at /v1. \
-                 Create a new token, and set `targets` to the capabilities or agents that the end user \
-                 may call",
+                "the token has no `targets` claim. Create a new token, and set `targets` to the \
+                 capabilities or agents that the end user may call",
             )
         })?;
         let mut caller = self
@@ -159,7 +158,8 @@ impl EndUserAuthenticator {
         let keys = self.jwks.find(app, &provider.url, header.kid.as_deref(), now).await;
         if keys.is_empty() {
             return Err(refused(
-                "the token's signing key was not found at the identity provider, or the provider's keys cannot be fetched",
+                "the token's signing key was not found at the identity provider. Check that the \
+                 app's `jwks.url` is correct and reachable",
             ));
         }
         let mut validation = Validation::new(header.alg);

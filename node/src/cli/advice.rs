@@ -6,8 +6,8 @@ pub fn advice(error: &RequestError) -> Option<&'static str> {
     Some(match error {
         RequestError::Token => return None,
         RequestError::Address(_) => {
-            "Set --url or MUSTER_URL to a URL such as http://127.0.0.1:4000, and check the ids in the \
-             command."
+            "Set --url or MUSTER_URL to a URL such as http://127.0.0.1:4000. If the command \
+             includes an id, check the id for invalid characters."
         }
         RequestError::Unreachable { why, .. } if why.contains("certificate") => {
             "The node's TLS certificate was not accepted. In the URL, use a host name that the \

@@ -112,8 +112,7 @@ impl Attempt {
         let mut earlier = self.claim.last_turns(self.relay.history).await.map_err(refused)?;
         let turn: Turn = earlier.pop().ok_or_else(|| {
             Failure::transient(
-                "`muster connect` cannot read the task's input. It requested the task's history, which \
-                 should include the input, but Muster returned an empty list",
+                "`muster connect` requested the task's input, but Muster returned an empty response",
             )
         })?;
         let thread = task["conversation_id"].as_str().map_or_else(|| turn.id.to_string(), str::to_owned);

@@ -154,18 +154,16 @@ pub(super) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
     let own: Vec<String> = serde_json::from_value(worker.agent().await?["capabilities"].take())?;
     if let Some(lacking) = capability.iter().find(|wanted| !add && !has(&own, wanted)) {
         return Err(format!(
-            "the agent whose key is in MUSTER_KEY lacks the capability \"{lacking}\". Check the name, \
-             or add the capability with --add."
+            "MUSTER_KEY belongs to an agent that lacks the capability \"{lacking}\". Check the \
+             name, or add the capability with --add."
         )
         .into());
     }
     let served = if capability.is_empty() { own } else { capability };
     if served.is_empty() {
-        return Err(
-            "the agent whose key is in MUSTER_KEY has no capability. Add a capability with --capability \
-             NAME --add."
-                .into(),
-        );
+        return Err("MUSTER_KEY belongs to an agent that has no capability. Add a capability with \
+             --capability NAME --add."
+            .into());
     }
     for capability in served {
         let relay = relay.clone();

@@ -70,8 +70,8 @@ impl Server {
                 .await;
         match fetched.map_err(|_| {
             Failure::transient(
-                "the request for the A2A server's agent card (the JSON document that describes the agent) \
-             timed out. Check that the server is responding",
+                "the A2A server did not send its description (agent card) in time. Check that the \
+                 server is responding",
             )
         })? {
             Ok(body) => Ok(serde_json::from_slice(&document(body).await?).ok().as_ref().map(Interface::of)),

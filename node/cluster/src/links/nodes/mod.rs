@@ -293,8 +293,7 @@ impl Nodes {
             return self.metrics.refused("address");
         }
         if let Some(connection) = connection.filter(|connection| connection.peer != header.from) {
-            tracing::warn!(peer = %connection.peer, "closing the connection to another node, because that node sent a frame with a different \
-                node as its sender");
+            tracing::warn!(peer = %connection.peer, "another node sent a message with the wrong sender name; closing the connection");
             connection.cut.cancel();
             return self.metrics.refused("sender");
         }
