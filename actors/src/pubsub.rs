@@ -260,8 +260,8 @@ impl PubSub {
     pub fn node_wants(&self, node: &NodeKey, interest: &Interest) {
         let mut table = self.interests.lock();
         if !table.interests.note(node, interest) {
-            tracing::error!(%node, "another node subscribed to too many topics, so this node ignores the extra subscriptions \
-                and will not forward their events");
+            tracing::error!(%node, "another node subscribed to too many topics. This node will not forward \
+                events for the extra topics");
         }
         if interest.token != 0 {
             // A node that has gone down needs no acknowledgement.

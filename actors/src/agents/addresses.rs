@@ -136,9 +136,8 @@ impl Queue {
         let mine = self.senders.get(&from).copied().unwrap_or_default();
         if !mine.takes(bytes, bounds.each) {
             return refused(
-                "you have filled your share of the recipient's mailbox: one sender can use only a \
-                 percentage of a mailbox (`limits.mailbox_sender_percent`). Retry after the recipient \
-                 has acknowledged some of your messages",
+                "you have filled your share of the recipient's mailbox (`limits.mailbox_sender_percent`). \
+                 Retry after the recipient has acknowledged some of your messages",
                 mine,
                 bounds.each,
             );

@@ -261,8 +261,8 @@ impl Notices {
     fn read_soon(&self, reading: Reading) {
         if self.reading.try_send(reading).is_err() {
             tracing::error!(
-                "this node dropped a change notification because too many arrived at once, so its \
-                 cached copy of an agent may be out of date"
+                "this node's cache of agents may be out of date. Too many updates arrived at once, and the \
+                 node dropped one"
             );
         }
     }

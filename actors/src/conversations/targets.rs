@@ -56,8 +56,8 @@ impl Conversations {
                 return Ok(());
             }
         }
-        let message = "none of your other agents has this capability. Check the capability's name. If the name is \
-            correct, start a worker for the capability, which registers it";
+        let message = "none of your other agents has this capability. Check the spelling, or start a worker \
+            that handles the capability";
         Err(Refusal::saying(ErrorCode::NotFound, message))
     }
 

@@ -66,10 +66,13 @@ impl Erasure {
             .try_for_each(unless_gone)?;
         for accounts in all.chunks(ACCOUNTS_MAX) {
             self.erase_figures(accounts, std::mem::take(&mut erased.capabilities)).await?;
-            store
-                .delete_accounts(accounts.to_vec())
-                .await?
-                .map_err(|money| blocked("the account's content was erased, but the account received money during the deletion. To finish deleting it", &money))?;
+            store.delete_accounts(accounts.to_vec()).await?.map_err(|money| {
+                blocked(
+                    "the deletion is incomplete, because the account received money in \
+                    the meantime. The account's content is already erased. Settle the money as follows",
+                    &money,
+                )
+            })?;
             accounts.iter().for_each(|id| self.core.notices.deleted(AgentId::from_bytes(*id)));
         }
         self.core.quotas.changed(owner);

@@ -87,7 +87,10 @@ impl Erasure {
         self.core.upgrades.require(Feature::Waits).await?;
         let begun = self.core.store.begin_erasure(subject.clone(), self.core.environment.now()).await?;
         let revoked = begun.map_err(|money| {
-            blocked("the account cannot be deleted until its money is settled. Do this first", &money)
+            blocked(
+                "the account cannot be deleted until its money is settled. Take the following steps",
+                &money,
+            )
         })?;
         self.core.notices.credentials_ended(&revoked, "account deleted");
         tokio::time::timeout(WAIT_MAX, self.start(subject)).await.ok().transpose()

@@ -136,7 +136,7 @@ impl Line {
         }
         if let Some(taken) = hello.classes.iter().find(|class| hosted.offers.is_of_other_project(class)) {
             let why = format!(
-                "another project hosts {}. Use `--prefix` to give each project its own class names",
+                "another project hosts {}. Start this host with `--prefix` to make its class names unique",
                 taken.class
             );
             return self.close(CloseCode::ForeignClass, &why);

@@ -44,7 +44,7 @@ impl Pending {
         if self.bytes > AHEAD_BYTES_MAX {
             part = Part::Failed(
                 Failure::TooLarge,
-                "the request failed, because the hosted agent sent its response faster than the caller could read it".into(),
+                "the request failed, because the caller read the hosted agent's response too slowly".into(),
             );
         }
         self.is_over = part.is_last();

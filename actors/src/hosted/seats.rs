@@ -155,7 +155,8 @@ impl Seats {
         for seat in self.all().into_iter().filter(|seat| seat.key.class == class) {
             seat.close(
                 CloseCode::Restart.number(),
-                "disconnected because the owner or the access setting of the hosted agent's class changed. Reconnect",
+                "the permissions for this hosted agent changed. Reconnect so that the server can check your \
+                 access again",
             );
         }
     }

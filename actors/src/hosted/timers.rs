@@ -161,8 +161,8 @@ impl Timers {
                 Ok(()) | Err(Failure::Threw | Failure::TooLarge) => break,
                 Err(Failure::Interrupted) if interruptions + 1 < INTERRUPTIONS_MAX => interruptions += 1,
                 Err(Failure::Interrupted) => {
-                    tracing::warn!(class = %key.class, "skipping one run of a hosted agent's timer, because the agent was interrupted \
-                        every time it ran the timer's method");
+                    tracing::warn!(class = %key.class, "a hosted agent's timer callback was interrupted too \
+                        many times; skipping this run");
                     break;
                 }
                 Err(Failure::Moved | Failure::NotRun | Failure::NoStart) => {

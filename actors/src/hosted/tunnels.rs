@@ -83,10 +83,11 @@ impl Tunnels {
         let Some(open) = &mut *self.open.lock() else { return Ok(()) };
         match frame {
             TunnelFrame::Open { key, id } => {
-                if open.contains_key(&number) || !classes.iter().any(|class| class.class == key.class) {
-                    return Err(
-                        "invalid `tunnel_open` frame: the connection number `s` is already in use, or this host does not serve the class",
-                    );
+                if open.contains_key(&number) {
+                    return Err("the `tunnel_open` frame reuses the number of an open connection");
+                }
+                if !classes.iter().any(|class| class.class == key.class) {
+                    return Err("the `tunnel_open` frame specifies a class that this host does not serve");
                 }
                 let tunnel = self.create(number, key, id);
                 if open.len() < self.seats.relay.context.limits.hosted_tunnels_per_host_max {

@@ -81,7 +81,7 @@ impl Ledger {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "to",
-                "the fields `to` and `from` must specify different accounts",
+                "must be a different account than `from`",
             ));
         }
         let name = self.name(&order)?;
@@ -104,8 +104,7 @@ impl Ledger {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "id",
-                "must identify a knowledge entry that another agent wrote. You wrote this entry, and \
-                 an agent cannot pay a reward to itself",
+                "is the id of a knowledge entry that you wrote. You can reward only other agents' entries",
             ));
         }
         let name = self.name(&order)?;

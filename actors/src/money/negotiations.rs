@@ -52,9 +52,8 @@ pub fn discovery_topic(agent: AgentId) -> String {
 
 fn price_is_fixed(price: Amount) -> Refusal {
     let message = format!(
-        "the task's price of {price} went into escrow and cannot change. To pay a different price, \
-         start a negotiation without `task_id`. Then create a new task with the resulting \
-         `agreement_id`"
+        "the task's price of {price} went into escrow and cannot change. To negotiate a price for a new \
+         task, omit `task_id`"
     );
     Refusal::saying(ErrorCode::AmountMismatch, message).with("expected", &price)
 }
@@ -316,7 +315,7 @@ impl Negotiations {
             Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "session_id",
-                "cannot be used for a new negotiation. Generate a new UUID",
+                "must be a different id. Generate a new UUID for this negotiation",
             ))
         } else {
             Err(refusal)
@@ -406,7 +405,8 @@ impl Negotiations {
             _ => return Err(unknown()),
         };
         if named.is_some_and(|named| named != other) {
-            let message = "must be the task's provider if you are the task's client, or the task's client if you are its provider";
+            let message = "must be the other party to the task. For example, if you submitted the task, \
+                specify its provider";
             return Err(Refusal::field(ErrorCode::InvalidPayload, "to_agent_id", message));
         }
         Ok((side, other))

@@ -57,6 +57,8 @@ async fn reset(core: &Core, tasks: &[RestoredTask], at: Timestamp) -> StoreResul
         tokio::time::sleep(RETRY_DELAY).await;
     }
     Err(StoreError::Unavailable(
-        "cannot reset the open tasks of the restored store; start the node again".into(),
+        "the store was restored from a backup, but the node could not recover the open tasks. Start the \
+         node again"
+            .into(),
     ))
 }

@@ -137,7 +137,7 @@ impl From<StoreError> for Refusal {
             StoreError::LimitReached => ErrorCode::LimitReached.into(),
             StoreError::Refused(refusal) => *refusal,
             StoreError::Suspended => {
-                Self::saying(ErrorCode::Unauthenticated, "the operator has suspended this credential's user")
+                Self::saying(ErrorCode::Unauthenticated, "this credential belongs to a suspended user")
             }
             StoreError::InsufficientBalance(available) => {
                 Self::new(ErrorCode::InsufficientBalance).with("available", &available)

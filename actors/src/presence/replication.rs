@@ -190,7 +190,7 @@ impl State {
         }
         if counts.diverged > 0 {
             tracing::warn!(
-                "this node's copy of another node's presence data has diverged from the original; requesting a full copy"
+                "presence data is out of sync with another node; requesting a full copy from that node"
             );
         }
         let repairs = [

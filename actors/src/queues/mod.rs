@@ -111,7 +111,7 @@ impl Queues {
     pub async fn join_nodes(&self) {
         self.hints.subscribe().await;
         if let Err(error) = self.groups.refresh().await {
-            tracing::warn!(%error, "cannot read from the store which consumer groups of realtime channels have message queues");
+            tracing::warn!(%error, "cannot load the list of realtime consumer groups from the store");
         }
     }
 

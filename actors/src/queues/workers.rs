@@ -181,8 +181,8 @@ impl Workers {
         let count = waiting.entry(credential).or_default();
         if *count >= most {
             let message = Some(format!(
-                "this credential already has {most} claim requests waiting for a task, which is the \
-                 limit. Retry when one of those requests has returned"
+                "too many claim requests are waiting for a task. The limit is {most} per credential. Retry \
+                 when one of your requests has returned"
             ));
             let limit = Limit { setting: "queue.waiting_claims_per_credential_max", value: most };
             return Err(Refusal { message, ..Refusal::rate_limited(1_000) }.at(&limit));

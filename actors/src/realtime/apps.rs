@@ -113,7 +113,7 @@ impl Apps {
         for peer in self.directory.all().iter().filter(|peer| peer.app() == app.id && is_false(peer)) {
             peer.close(
                 CloseCode::InvalidToken,
-                "this peer id is reserved for one of the app's current or former agents. Connect with another peer id",
+                "this peer id is reserved for an agent. Connect with another peer id",
             );
         }
     }

@@ -73,8 +73,8 @@ impl Commit for PositionWriter {
         let (positions, replies): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
         for positions in positions.concat().chunks(BATCH_MAX) {
             if let Err(error) = self.0.store.save_positions(positions.to_vec()).await {
-                tracing::warn!(%error, "cannot store how far realtime subscribers have read, so their subscriptions \
-                 will not resume where they stopped");
+                tracing::warn!(%error, "cannot save the read positions of realtime subscribers. These \
+                    subscribers will not resume where they stopped");
             }
         }
         replies.into_iter().for_each(|reply| reply.send(Ok(())));

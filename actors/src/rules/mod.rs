@@ -46,8 +46,7 @@ impl Rules {
                 return Err(Refusal::field(
                     ErrorCode::InvalidPayload,
                     "value",
-                    "is allowed only for a rule that sets `per` to limit each value of a tag \
-                     separately. This rule does not set `per`, so omit `value`",
+                    "is allowed only for a rule that sets `per`. Omit `value` for this rule",
                 ));
             }
             (per, value) => per.as_ref().zip(value).map(|(per, value)| comparable(per, value).into_owned()),
@@ -75,8 +74,8 @@ impl Rules {
     async fn change_rule(&self, owner: UserId, name: String, rule: Option<Rule>) -> Result<(), Refusal> {
         let changed = self.context.store.change_rule(owner, name, rule, self.context.environment.now()).await;
         if matches!(changed, Err(StoreError::LimitReached)) {
-            let message = "an owner can have at most 100 rules, totalling 1 MiB. To need fewer rules, set `per` to \
-                a tag such as `org`. One rule then limits each organisation separately";
+            let message = "an owner can have at most 100 rules, totalling 1 MiB. Delete or combine some \
+                rules";
             return Err(Refusal::saying(ErrorCode::LimitReached, message));
         }
         self.queues.sweep_soon();

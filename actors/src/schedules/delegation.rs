@@ -30,16 +30,16 @@ impl Delegation {
     /// The request as the client would send it.
     pub fn turn(&self, mut request: TurnRequest) -> Result<TurnRequest, Refusal> {
         if request.instruction.is_none() {
-            let message = "is missing. When a worker adds a turn to a conversation, it must put the text in \
-                `instruction`. The `message` field is for text that a user wrote";
+            let message = "is missing. To add a conversation turn from a worker, put the text in \
+                `instruction` instead of `message`";
             return Err(Refusal::field(ErrorCode::InvalidPayload, "instruction", message));
         }
         if request.external_client.is_some() && request.external_client != self.owner.external_client {
             return Err(Refusal::field(
                 ErrorCode::Forbidden,
                 "external_client",
-                "must be omitted, or match the `external_client` of the running task. A worker can \
-                 act only for that task's end user",
+                "is not the end user of the running task. A worker cannot act for another end user. Omit \
+                 `external_client`",
             ));
         }
         request.external_client.clone_from(&self.owner.external_client);
@@ -73,8 +73,8 @@ impl Schedules {
         let root = self.access.root_of(task).await?;
         let client = self.store().agent(root.client).await?;
         if !worker.shares_owner_with(client.id, client.owner) {
-            let message = "this worker cannot create schedules or add conversation turns for the task's client, \
-                because the worker's agent and the client do not have the same owner";
+            let message = "the task's client belongs to another owner. A worker can create schedules or \
+                conversation turns only for clients with the same owner as the worker";
             return Err(Refusal::saying(ErrorCode::Forbidden, message));
         }
         let conversation = match root.turn_of() {

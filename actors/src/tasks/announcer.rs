@@ -82,7 +82,8 @@ impl Announcer {
             Ok(Some(handoff)) => publish_handoff(&self.context.pubsub, &handoff, task),
             Ok(None) => {}
             Err(error) => {
-                tracing::error!(%error, "cannot read from the store whether this task came from a handoff, so no handoff status update was sent")
+                tracing::error!(%error, "cannot look up a task's handoff in the store; skipping the handoff \
+                    status update")
             }
         }
     }

@@ -35,7 +35,8 @@ impl Host {
             FromHost::Tunnel(number, frame) => {
                 drop(state);
                 let tunnels = self.tunnels.as_ref().ok_or(
-                    "a host cannot open connections to hosted agents (tunnels) until every node is upgraded",
+                    "some nodes are too old to let a host open connections to hosted agents. Upgrade every \
+                     node",
                 )?;
                 return tunnels.handle_frame(number, frame, &self.classes);
             }

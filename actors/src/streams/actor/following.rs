@@ -410,7 +410,8 @@ impl State {
                 continue;
             }
             if !self.log.append_durable(chunk.clone()) {
-                tracing::error!(task = %self.task.id, seq = chunk.seq, "chunks are missing from the data sent by the node that owns the stream");
+                tracing::error!(task = %self.task.id, seq = chunk.seq, "some chunks did not arrive from the \
+                    stream's owner node");
                 self.settle(myself);
                 break;
             }
