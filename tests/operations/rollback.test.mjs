@@ -105,10 +105,6 @@ describe("one store, through an upgrade and a rollback", () => {
 
   test("a store on which an earlier release ran the drill is refused", async () => {
     await query(server, `UPDATE meta SET value = ${bytes("0057")} WHERE key = 'drilled_at'`);
-    await assertRefused(
-      ["serve"],
-      /a test upgrade \(the setting `drills.next_release`\) has changed its schema/,
-      NEXT_RELEASE,
-    );
+    await assertRefused(["serve"], /the test setting `drills.next_release` has changed its schema/, NEXT_RELEASE);
   });
 });

@@ -318,8 +318,8 @@ impl Principal {
     /// The agent that the principal acts as, or `forbidden` if there is none.
     pub fn acting_agent(&self) -> Result<AgentId, Refusal> {
         self.agent.ok_or_else(|| {
-            let message = "specify the agent to act as. Send the agent's id in the X-Agent-ID header, or in the \
-                `agent_id` parameter when opening a socket";
+            let message = "specify the agent to act as. For REST, send the agent's id in the X-Agent-ID \
+                header. For a WebSocket, use the `agent_id` parameter";
             Refusal::saying(ErrorCode::Forbidden, message)
         })
     }

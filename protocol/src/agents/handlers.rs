@@ -78,14 +78,14 @@ impl Handlers {
             }
             if name == "on:task_handoff" {
                 return invalid(
-                    "cannot include `on:task_handoff`. To accept tasks that other agents hand over, \
-                     set the `handoffs` option on the handler of the tasks' capability",
+                    "cannot include `on:task_handoff`. To accept handoffs, set the `handoffs` option on a \
+                     task handler",
                 );
             }
             if name.starts_with(PREFIX) && !is_default(terms) {
                 return invalid(
-                    "a handler whose name starts with `on:` cannot set `price` or `handoffs`. Set \
-                     these options on the handler of a capability",
+                    "a handler whose name starts with `on:` cannot set `price` or `handoffs`. Only task \
+                     handlers support these options",
                 );
             }
             handlers.insert(

@@ -73,7 +73,7 @@ error_codes! {
     UnknownMetric = "unknown_metric", "VALIDATION_ERROR", 422, false, "The metric is unknown. Use one of the values in this error's `metrics` field.";
     InvalidAmount = "invalid_amount", "INVALID_AMOUNT", 422, false, "The amount is invalid. Send a non-negative decimal number with at most six decimal places.";
     NoPublicKey = "no_public_key", "VALIDATION_ERROR", 422, false, "The agent has no public key, so its signatures cannot be verified. Register a public key first.";
-    InvalidSignature = "invalid_signature", "VALIDATION_ERROR", 422, false, "The signature is invalid. Check your signing key, and check that the text that you signed matches this error's `expected_statement` field. Use that field only for debugging: your code should never sign text that the server supplies.";
+    InvalidSignature = "invalid_signature", "VALIDATION_ERROR", 422, false, "The signature is invalid. Check your signing key and the text that you signed. For debugging, this error's `expected_statement` field shows the expected text. Always build that text in your own code, so that you control what you sign.";
     AlreadyExists = "already_exists", "ALREADY_EXISTS", 409, false, "A resource with that name already exists. Use the existing resource, or choose another name.";
     LimitReached = "limit_reached", "LIMIT_REACHED", 409, false, "The limit for this kind of resource has been reached. Remove resources that you no longer need, or ask the operator about the limit.";
     QuotaExceeded = "quota_exceeded", "QUOTA_EXCEEDED", 409, false, "The owner's stored data has reached its quota. Delete data such as finished tasks, or ask the operator to raise the quota.";
@@ -83,7 +83,7 @@ error_codes! {
     AlreadyAnswered = "already_answered", "ALREADY_ANSWERED", 409, false, "The question already has a different answer, which cannot be changed. Read the task's history to see that answer.";
     ConversationBusy = "conversation_busy", "CONVERSATION_BUSY", 409, false, "A turn of the conversation is still open. Wait for the turn to end, or stop the conversation.";
     TaskTaken = "task_taken", "TASK_TAKEN", 409, false, "The task cannot be claimed now: it is already claimed, it is not due yet, or this worker has just released it. Claim another task.";
-    OpenLimitReached = "open_limit_reached", "OPEN_LIMIT_REACHED", 409, false, "The task was not created, because a rule limits the number of open tasks. Submit it again when another task has ended. This error has the rule's name in `rule`, and the limit in `open`.";
+    OpenLimitReached = "open_limit_reached", "OPEN_LIMIT_REACHED", 409, false, "The task was not created, because a rule limits the number of open tasks. Submit the task again when another task has ended. This error's `rule` field names the rule, and the `open` field contains the limit.";
     HeldByRule = "held_by_rule", "HELD_BY_RULE", 409, false, "The task cannot start yet, because it would exceed a rule's limit. Wait for capacity, or raise the limit. This error's `rule` field contains the rule's name.";
     BudgetSpent = "budget_spent", "BUDGET_SPENT", 409, false, "A budget is spent. If this error has a `rule` field, raise the limit of that rule. Otherwise, raise the task's budget.";
     TaskNotActive = "task_not_active", "TASK_NOT_ACTIVE", 409, false, "The task's current status does not allow this action. Check the `status` field.";
@@ -92,9 +92,9 @@ error_codes! {
     SessionExpired = "session_expired", "SESSION_EXPIRED", 409, false, "The negotiation has timed out or reached its limit of offers. Start a new negotiation.";
     SessionNotOpen = "session_not_open", "SESSION_NOT_OPEN", 409, false, "The negotiation has already ended. Check the outcome in `status`, and start a new negotiation if necessary.";
     RoundLimitReached = "round_limit_reached", "ROUND_LIMIT_REACHED", 409, false, "The negotiation ended because it reached its limit of offers. Start a new negotiation.";
-    OffersIncomplete = "offers_incomplete", "OFFERS_INCOMPLETE", 409, false, "The other agent has not made a signed offer, or your own offer is unsigned. Exchange signed offers before you accept.";
+    OffersIncomplete = "offers_incomplete", "OFFERS_INCOMPLETE", 409, false, "The offer cannot be accepted yet, because a signed offer from one of the two agents is missing. Exchange signed offers before you accept.";
     CannotAcceptOwnMove = "cannot_accept_own_move", "CANNOT_ACCEPT_OWN_MOVE", 409, false, "You made the latest offer, so only the other agent can accept. Wait for its response.";
-    AgreementUsed = "agreement_used", "AGREEMENT_USED", 409, false, "A negotiated agreement pays for only one task, and another task has used or is using this agreement. Negotiate a new agreement.";
+    AgreementUsed = "agreement_used", "AGREEMENT_USED", 409, false, "This agreement already belongs to another task. Each agreement pays for only one task, so negotiate a new agreement.";
     AmountExceedsMaximum = "amount_exceeds_maximum", "INVALID_AMOUNT", 422, false, "The amount is more than twice the provider's base price. This error's `max` field contains the most that you can offer.";
     AmountMismatch = "amount_mismatch", "INVALID_AMOUNT", 422, false, "The amount does not match the required amount. This error's `expected` field contains the required amount.";
     InsufficientBalance = "insufficient_balance", "INSUFFICIENT_BALANCE", 422, false, "The balance is too low. Add funds, or spend at most the amount in this error's `available` field.";
@@ -112,10 +112,10 @@ error_codes! {
     ChunksLost = "chunks_lost", "CHUNKS_LOST", 410, false, "Some chunks of this stream were lost because the store is damaged. Read the task's result instead, which is not affected.";
     MissingChunks = "missing_chunks", "MISSING_CHUNKS", 409, false, "The stream cannot be completed, because chunks are missing. Send the missing chunks, and complete the stream again. This error's `count` field says how many are missing, and `seqs` lists the first missing sequence numbers.";
     ChecksumMismatch = "checksum_mismatch", "CHECKSUM_MISMATCH", 409, false, "The received data does not match your checksum, so the stream was not completed. Compare the checksums in this error's `expected` and `actual` fields. The `size` field contains the number of bytes received.";
-    StaleCheckpoint = "stale_checkpoint", "STALE_CHECKPOINT", 409, false, "The task already has a newer checkpoint (a saved copy of its progress). Send a sequence number that is higher than this error's `seq` field.";
+    StaleCheckpoint = "stale_checkpoint", "STALE_CHECKPOINT", 409, false, "The task already has a newer checkpoint (a saved copy of its progress). This error's `seq` field contains that checkpoint's sequence number. To replace the checkpoint, send a higher number.";
     IdempotencyPending = "idempotency_pending", "IDEMPOTENCY_PENDING", 409, true, "A request with this idempotency key is still running. Retry to get its response.";
     IdempotencyMismatch = "idempotency_mismatch", "IDEMPOTENCY_MISMATCH", 422, false, "This idempotency key was used for a different request. Use a new key for each new request.";
-    AnswerNotKept = "answer_not_kept", "IDEMPOTENCY_ANSWER_NOT_KEPT", 409, false, "A request with this idempotency key already ran, so do not repeat the request. Muster cannot resend the response, because the response was too large, contained a secret, or was erased. Read the resource instead. The `answer_status` field contains the original HTTP status.";
+    AnswerNotKept = "answer_not_kept", "IDEMPOTENCY_ANSWER_NOT_KEPT", 409, false, "A request with this idempotency key already ran, but its response is not stored. Do not repeat the request. To see the outcome, fetch the resource that the request created or changed. The `answer_status` field contains the original HTTP status.";
     MessageNotActive = "message_not_active", "MESSAGE_NOT_ACTIVE", 409, false, "The message's current status does not allow this action. Check the `status` field.";
     CapabilityMismatch = "capability_mismatch", "CAPABILITY_MISMATCH", 422, false, "The recipient lacks some required capabilities, which this error lists in its `missing` field. Choose another recipient.";
     WebhookDisabled = "webhook_disabled", "WEBHOOK_DISABLED", 409, false, "The webhook was disabled after days of failed deliveries. Fix the receiver, then delete the webhook and create it again.";
@@ -126,7 +126,7 @@ error_codes! {
     RateLimited = "rate_limited", "RATE_LIMIT_EXCEEDED", 429, true, "The rate limit was exceeded. Retry after `retry_after_ms` milliseconds.";
     Overloaded = "overloaded", "OVERLOADED", 503, true, "The node is at capacity. Retry later.";
     Starting = "starting", "STARTING", 503, true, "The node is starting, and is still opening or migrating its store. Retry shortly.";
-    UpgradePending = "upgrade_pending", "UPGRADE_PENDING", 503, true, "This feature is unavailable until every node is upgraded. Wait one minute after the last old node stops, then run `muster store finalize`.";
+    UpgradePending = "upgrade_pending", "UPGRADE_PENDING", 503, true, "This feature is unavailable until the upgrade is finalized. Upgrade every node, wait one minute, and then run `muster store finalize`.";
     Draining = "draining", "DRAINING", 503, true, "The node is shutting down. Retry on another node, or after the node has restarted.";
     StoreUnavailable = "store_unavailable", "STORE_UNAVAILABLE", 503, true, "The store is unreachable or cannot accept writes. Retry with the same idempotency key, because an interrupted write may have taken effect.";
     OwnerUnreachable = "owner_unreachable", "OWNER_UNREACHABLE", 503, true, "The node that owns this stream is unreachable. Retry with the same idempotency key.";

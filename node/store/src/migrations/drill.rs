@@ -29,8 +29,8 @@ pub(super) async fn check_store(sql: &Sql<'_>) -> Result<(), Failure> {
         sql.execute(mark, &[schema.clone().into()]).await?;
     }
     if sql.exists("SELECT 1 FROM meta WHERE key = 'drilled_at' AND value < ?1", &[schema.into()]).await? {
-        let problem = "this store cannot be upgraded, because a test upgrade (the setting `drills.next_release`) has \
-            changed its schema. Restore a backup from before the test";
+        let problem = "this store cannot be upgraded, because the test setting `drills.next_release` has \
+            changed its schema. Restore a backup from before you used that setting";
         return Err(StoreError::Unavailable(problem.into()).into());
     }
     Ok(())

@@ -88,8 +88,8 @@ pub fn or_possible_before(condition: String, format: usize) -> String {
 /// Makes this release the oldest that can run on the store.
 pub async fn finalize(sql: &Sql<'_>) -> Result<(), Failure> {
     if stored_version(sql).await? != newest(sql.dialect()) {
-        let problem = "the store has the schema of another release of Muster. Finish upgrading the nodes, then run \
-            this command with the same release as the nodes";
+        let problem = "this program and the store's schema are from different releases of Muster. Finish \
+            upgrading the nodes. Then run this command with the `muster` binary that the nodes use";
         return Err(StoreError::Unavailable(problem.into()).into());
     }
     let raise =

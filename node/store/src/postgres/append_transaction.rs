@@ -82,8 +82,8 @@ pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<O
     for (append, result) in appends.iter().zip(&mut results) {
         if pending.contains(&append.task) {
             *result = Err(StoreError::Unavailable(
-                "the chunks were not stored, because Muster cannot yet check whether they duplicate \
-                 earlier chunks of the stream. Retry later"
+                "the chunks were not stored, because Muster is still processing earlier chunks of the \
+                 stream. Retry later"
                     .into(),
             ));
         } else if result.is_ok()

@@ -129,8 +129,8 @@ impl Database {
         migrated.map_err(|error| privileges::explained(error, &target))?;
         if pool.read(|c| async move { was_copied(&Sql::Postgres(&c)).await }).await? {
             tracing::warn!(
-                "this store was copied, and the copy may contain newer data. Start the node on the \
-                 copy, or keep using this store and remove this warning with the SQL statement \
+                "this store was copied, and the copy may contain newer data. Start the node on the copy. If \
+                 you intend to keep using this store, turn off this warning with the SQL statement \
                  `{UNMARK_COPIED}`"
             );
         }

@@ -73,9 +73,8 @@ pub async fn keep_current(pool: &Pool) -> StoreResult<()> {
         .await?
     {
         tracing::warn!(
-            "the database was restored or rewritten while this node was running, so API responses may \
-             be incomplete. Stop all nodes, then start them again. Muster resets the open tasks when \
-             the nodes start"
+            "the database was restored or rewritten while this node was running, so API responses may be \
+             incomplete. Stop all nodes, then start them again"
         );
     }
     Ok(())

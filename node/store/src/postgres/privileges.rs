@@ -31,9 +31,9 @@ pub fn explained(error: StoreError, target: &Target) -> StoreError {
          `sslrootcert` or `store.tls_ca` to that file"
             .into()
     } else if text.contains("UnsupportedCertVersion") {
-        "the server's certificate uses X.509 version 1, which Muster cannot verify against a CA. \
-         Reissue the certificate with a `subjectAltName`, or set `sslrootcert` to a copy of the \
-         server's own certificate"
+        "the server's certificate uses X.509 version 1, but Muster needs version 3. To get version 3, \
+         reissue the certificate with a `subjectAltName`. To trust the current certificate anyway, set \
+         `sslrootcert` to a copy of it"
             .into()
     } else if text.contains("TLS handshake") && target.config.get_ssl_mode() == SslMode::Prefer {
         "Muster does not fall back to an unencrypted connection. To connect without TLS, set `sslmode=disable`"
@@ -70,9 +70,9 @@ fn advice(text: &str, role: &str, database: &str, schema: &str) -> String {
     }
     if message.contains("owner") {
         return format!(
-            "the tables belong to another role. After each upgrade, start the node with the role that \
-             owns the tables. Alternatively, ask an administrator to run this in the database \
-             {in_database}: REASSIGN OWNED BY that role TO {role}"
+            "the tables belong to another role, and only that role can migrate them. Connect as that role. \
+             Alternatively, ask an administrator to run this in the database {in_database}: REASSIGN OWNED \
+             BY <current owner> TO {role}"
         );
     }
     if message.contains("table") || message.contains("sequence") {

@@ -72,8 +72,8 @@ impl Database {
         let mark = folder.join(folder::COPIED);
         if mark.exists() {
             tracing::warn!(
-                "this store was copied, and the copy may contain newer data. Start the node on the \
-                 copy, or keep using this store and delete {} to remove this warning",
+                "this store was copied, and the copy may contain newer data. Start the node on the copy. If \
+                 you intend to keep using this store, delete {} to remove this warning",
                 mark.display()
             );
         }
@@ -96,8 +96,8 @@ impl Database {
         let has_filter_indexes = ready(filter_indexes::create_if_quick(&Sql::Sqlite(&connection)))?;
         if !has_filter_indexes {
             tracing::warn!(
-                "indexes are missing, so listing tasks by capability or end user scans all tasks. To \
-                 add the indexes, stop the node and run `muster store index`"
+                "indexes are missing, so it is slow to filter tasks by capability or end user. To add the \
+                 indexes, stop the node and run `muster store index`"
             );
         }
         // Statement journals would spill to disk at 64 KiB. Set after the migrations, which may sort a whole table.

@@ -118,9 +118,9 @@ async fn own_schema(client: &Client) -> Result<Option<String>, Failure> {
     }
     let (first, with_tables) = (quoted(&first), quoted(&with_tables));
     let problem = format!(
-        "cannot tell which schema to use: the `search_path` begins with the schema {first}, but \
-         Muster's tables are in {with_tables}. Those tables may belong to another installation. Set \
-         `store.schema` to {with_tables} to use them, or to {first} to create new tables"
+        "cannot tell which schema to use. The default schema is {first}, but Muster's tables are in \
+         {with_tables}. If those tables belong to another installation, set `store.schema` to {first}. \
+         Otherwise, set it to {with_tables}"
     );
     Err(StoreError::Unavailable(problem).into())
 }

@@ -152,7 +152,7 @@ impl Read {
             ("target_session_attrs", "primary") => self.pass_on(name, name, "read-write")?,
             ("schema" | "currentSchema" | "search_path", _) => {
                 return Err(format!(
-                    "`{name}` is not a PostgreSQL parameter. Remove it, and set `store.schema` instead"
+                    "the URL cannot select a schema. Remove `{name}` from the URL, and set `store.schema` instead"
                 ));
             }
             ("pgbouncer", "true" | "false") => {}
