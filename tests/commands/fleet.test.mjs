@@ -246,7 +246,10 @@ onNode("fleet commands", [], (world) => {
     const { id, every_ms, late_ms, spread_ms, conversation, task } = JSON.parse(set.stdout);
     assert.deepEqual([every_ms, late_ms, spread_ms, conversation], [5_400_000, 30_000, 1_000, "daily"]);
     assert.deepEqual(task, { capability: "digest", input: { text: "Sum up" }, tags: { org: "acme" } });
-    assert.match((await byName("show")).stderr, /404.*Check the schedule's name, and the values of --end-user/s);
+    assert.match(
+      (await byName("show")).stderr,
+      /404.*Check the schedule's name\. If the name is correct, check --end-user/s,
+    );
     assert.match((await byName("set", "digest", "--cron", "0 25 * * *")).stderr, /hours must be from 0 to 23/);
 
     const started = (await ofEndUser("run")).stdout.trim();
@@ -256,7 +259,7 @@ onNode("fleet commands", [], (world) => {
       [skipped.code, skipped.stderr],
       [
         1,
-        `muster: the schedule did not start a task, because the run was skipped: the previous task ${started} was still open\n`,
+        `muster: the schedule did not start a task. This run was skipped: the previous task ${started} was still open\n`,
       ],
     );
     assert.match(

@@ -28,8 +28,9 @@ impl EnvFile {
     pub(super) fn read() -> io::Result<Self> {
         if fs::metadata(ENV_FILE).is_ok_and(|metadata| metadata.is_dir()) {
             return Err(named(io::Error::other(
-                "is a folder, but Muster saves its keys in a file with this name. Rename the folder. If \
-                 the folder is a virtual environment, recreate it with `python -m venv .venv`.",
+                "is a folder, but Muster needs to save its keys in a file with that name. Rename the \
+                 folder. If it is a Python virtual environment, renaming will break it, so create a new one \
+                 with `python -m venv .venv`.",
             )));
         }
         // Reading a named pipe could wait for ever.

@@ -52,8 +52,12 @@ impl SavedKey {
         match self {
             Self::Usable => "kept",
             Self::Missing => "new",
-            Self::Refused => "new; this node rejected the old key, which is now commented out",
-            Self::OfAnotherUser => "new; the old key does not belong to this user, and is now commented out",
+            Self::Refused => {
+                "new; this node rejected the old key. The old key is now commented out in ./.env"
+            }
+            Self::OfAnotherUser => {
+                "new; the old key does not belong to this user. The old key is now commented out in ./.env"
+            }
         }
     }
 }
@@ -93,8 +97,8 @@ pub(super) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, Ru
     // Only `task.publish` needs this, so a token that cannot change the app does not stop a project from starting.
     if let Err(error) = bind_to_app(client, &workers).await {
         output::note(&format!(
-            "The workers cannot publish to realtime channels, because their agent could not be added to \
-             the app {NAME}: {error}"
+            "Could not give the workers permission to publish to the realtime channels of the app {NAME}: \
+             {error}"
         ));
     }
     file = EnvFile::read()?;

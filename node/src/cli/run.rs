@@ -180,8 +180,8 @@ impl Reader {
         self.printer.note("A new attempt starts over. Ignore the output so far.");
         if !self.printer.start_over() {
             return Err(format!(
-                "the task restarted its output, so the text printed so far is out of date. Discard this \
-                 output, and run `muster task watch {}`",
+                "the task restarted its output. Discard the text printed so far. To get the new output, run \
+                 `muster task watch {}`",
                 self.task.id
             )
             .into());

@@ -152,12 +152,12 @@ impl Named {
         // The usual advice is about --token and ids.
         let advice = match &error {
             RequestError::Refused { status: 401 | 403, .. } => {
-                "Set MUSTER_CLIENT_KEY to a key of the agent that created the schedule. The key must have \
-                 the required scope."
+                "Set MUSTER_CLIENT_KEY to a key of the agent that created the schedule. The key needs the \
+                 `read` scope to view the schedule, and the `write` scope to change or run it."
             }
             RequestError::Refused { status: 404, message } if message.starts_with("NOT_FOUND") => {
-                "Check the schedule's name, and the values of --end-user and MUSTER_CLIENT_KEY. You can \
-                 also find the schedule with `muster schedules` and pass its id with --id."
+                "Check the schedule's name. If the name is correct, check --end-user and MUSTER_CLIENT_KEY. \
+                 You can also pass --id with an id from `muster schedules`."
             }
             _ => return Err(error.into()),
         };
@@ -174,8 +174,7 @@ impl Target {
         }
         let client = as_client(server.url, server.ca.as_deref()).map_err(|error| {
             format!(
-                "{error} Alternatively, select the schedule with --id, which works with a user token or \
-                 the operator token."
+                "{error} To use a user token or the operator token instead, select the schedule with --id."
             )
         })?;
         let named =
@@ -222,9 +221,7 @@ async fn set(declared: Declaration) -> Result<Value, RunError> {
 fn report(run: &Value) -> Result<(), RunError> {
     let [outcome, task, reason] = ["outcome", "task_id", "reason"].map(|field| output::text(&run[field]));
     if outcome != "started" {
-        return Err(
-            format!("the schedule did not start a task, because the run was {outcome}: {reason}").into()
-        );
+        return Err(format!("the schedule did not start a task. This run was {outcome}: {reason}").into());
     }
     print(&task);
     Ok(())

@@ -38,9 +38,8 @@ pub(super) async fn run(config: Config) -> Result<(), RunError> {
             tracing::warn!(
                 open_files_max,
                 connections_max,
-                "the open-file limit is below the connection limit, so the node may run out \
-                 of file descriptors. Raise the open-file limit, for example with `ulimit \
-                 -n`"
+                "the open-file limit is too low for the node's maximum number of connections. Raise the \
+                 limit, for example with `ulimit -n`"
             );
         }
         tracing::info!(address = %node.address, console = %node.console_url(), sign_in = %token, "serving");

@@ -104,7 +104,7 @@ async fn follow(
                         if is_resumed {
                             return Err(
                                 "the store was restored from a backup, so the task's output may have \
-                                changed; discard the earlier output, and watch again with --after 0"
+                                 changed. Discard the earlier output. Then watch again with --after 0"
                                     .into(),
                             );
                         }
@@ -112,9 +112,8 @@ async fn follow(
                     if event.name == STREAM_RESTART && !printer.start_over() {
                         // A pipe would get both attempts, with nothing to tell them apart.
                         return Err(format!(
-                            "a new attempt of the task started over, so the text printed so far is out \
-                             of date. Discard that text. To get the new output, run the command again \
-                             with --after {position}"
+                            "the task started over. Discard the text printed so far. To get the new output, \
+                             run the command again with --after {position}"
                         )
                         .into());
                     }

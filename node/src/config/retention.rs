@@ -44,7 +44,7 @@ pub(super) const PERIODS: [Period; 7] = [
     },
     Period {
         setting: "limits.message_ids_kept_ms",
-        consequence: "the delivery status of each expired message is deleted",
+        consequence: "Muster forgets an expired message's delivery status",
         ms: |config| Some(config.limits.message_ids_kept_ms),
     },
     Period {
@@ -85,8 +85,10 @@ impl Config {
             ("limits.team_entries_bytes_max", self.limits.team_entries_bytes_max, TEAM_BYTES_MIN),
         ] {
             if value < least {
-                warnings
-                    .push(format!("{setting} is {value}, so nearly all of each team's history is deleted."));
+                warnings.push(format!(
+                    "{setting} is {value}, so Muster deletes nearly all of each team's \
+                                   history, such as messages and finished votes."
+                ));
             }
         }
         warnings

@@ -71,9 +71,9 @@ pub async fn page(app: &App, who: &Administrator, uri: &Uri) -> Result<Value, Re
     let has_lost_status =
         form.field("status").is_some_and(|status| status != "open") && !fields.contains_key("status");
     if has_lost_status || form.field("agent_id").is_some() || form.field("parent").is_some() {
-        let message = "Some filters from the task list were not applied. Bulk actions cannot filter by agent or by \
-            parent task, and support only some states. Check the filters below, because the action could \
-            affect more tasks than were listed.";
+        let message = "This action could affect more tasks than you saw in the task list. Bulk actions do \
+                       not support some of the filters that you used there. Check the filters below before \
+                       you continue.";
         page["problem"] = problem(&Refusal::invalid(message));
     } else if fields.contains_key("action") {
         match send(app, who, &fields, json!({ "dry_run": true })).await {

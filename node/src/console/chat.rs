@@ -106,7 +106,8 @@ async fn provider(app: &App, who: &Administrator, capability: &str) -> Result<Pr
         let Some(newest) = found.next() else { continue };
         if found.any(|other| other.owner != newest.owner) {
             return Err(Refusal::invalid(
-                "Several users have workers for this capability. Sign in with the token of the user whose worker you want to test.",
+                "Several users have workers for this capability, so the playground cannot tell which worker \
+                 to use. Sign in as the user who owns the worker that you want to test.",
             )
             .into());
         }

@@ -174,7 +174,8 @@ async fn send_to_task(client: &Client, id: &str, call: &SendCall) -> Result<(Sta
         _ if call.is_repeated(start.output.parts()) => {}
         answers if answers.is_empty() && call.has_files() => {
             return Err(INVALID_PARAMS.saying(
-                "a running task cannot receive files. Send the files in a message without `taskId`",
+                "a running task cannot receive files. To start a new task with these files, send the \
+                 message without `taskId`",
             ));
         }
         answers if answers.is_empty() => {

@@ -83,8 +83,8 @@ async fn public_agent(app: &App, id: AgentId) -> StoreResult<Option<Agent>> {
 pub async fn without_target() -> Refused {
     Refusal::saying(
         ErrorCode::NotFound,
-        "no A2A agent card exists at this path. The client's URL probably lacks a trailing slash. Use \
-         the form `/a2a/<target>/`",
+        "no A2A agent card exists at this path. Check that the URL you gave the A2A client has a trailing \
+         slash, as in `/a2a/<target>/`",
     )
     .into()
 }

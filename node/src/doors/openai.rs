@@ -133,9 +133,8 @@ async fn answer(client: &Client, request: &Request, id: TaskId) -> Result<(Start
     if request.departs_from(&client.app.core.tasks.queries.get(id).await?, start.output.parts(), is_trusted) {
         // A new task would lack the results, since an end user's context keeps only text.
         if !is_trusted {
-            let message = "must repeat the earlier messages unchanged when an end user sends tool results. Resend the \
-                messages of the previous request, add the tool calls and their results, and use the same \
-                `model` value";
+            let message = "must repeat the earlier messages unchanged, followed by the tool calls and their \
+                           results. Also use the same `model` as in the previous request";
             return Err(Refusal::invalid(message).named("messages"));
         }
         if !task.status.is_final() {

@@ -90,8 +90,8 @@ pub async fn retrieve(
     }
     // The turn's folded parts would give other events, under the numbers that the client has.
     if client.has_expired_chunks(&task) {
-        let message = "cannot be true for this response, because the response's stored events have expired. Retrieve \
-            the response without streaming";
+        let message = "cannot be true, because this response's stream has expired. Retrieve the response \
+                       without streaming";
         return Err(Refusal::invalid(message).named("stream").into());
     }
     let encoder = ResponseEncoder::new(head, starting_after, client.takes_text_back(true));
@@ -317,9 +317,8 @@ async fn name_of(client: &Client, task: &Task) -> Result<Option<String>, Refusal
     let name = client.app.core.conversations.get(id).await?.name;
     // A backend may read its users' tasks, but the name alone would mean a conversation of its own.
     if client.owner.conversation(&name)? != id {
-        let message = "this id refers to a response that was created by another agent or for another end user. Use \
-            the same agent and the same `external_client` value as in the request that created the \
-            response";
+        let message = "this response belongs to another agent or another end user. To continue from it, use \
+                       the same agent key and end user (`external_client`) as in the original request";
         return Err(Refusal::invalid(message).named("previous_response_id"));
     }
     Ok(Some(name))

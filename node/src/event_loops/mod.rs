@@ -200,7 +200,7 @@ impl Loop {
     fn insert(&mut self, connection: Box<dyn Driven>) -> Option<usize> {
         let key = self.entries.vacant_key();
         if let Err(error) = self.readiness.watch(key, connection.tcp().as_raw_fd()) {
-            tracing::warn!(%error, "cannot watch a WebSocket; closing it");
+            tracing::warn!(%error, "closing a WebSocket, because it could not be added to the event loop");
             end(connection);
             return None;
         }

@@ -53,13 +53,13 @@ async fn identify(app: &App, headers: &HeaderMap, from: IpAddr) -> Result<Identi
     let agent = agent.ok_or_else(|| {
         Refusal::saying(
             ErrorCode::Forbidden,
-            "a process that runs hosted agents must connect with an agent key that has the scopes `connect` and `write`",
+            "to run hosted agents, use an agent key that has the scopes `connect` and `write`",
         )
     })?;
     if agent.owner.is_none() && !is_local(from, headers) && app.config.agents.hosts != WhoHosts::Everybody {
-        let why = "this key cannot be used to run hosted agents, because it belongs to an agent without an owner. \
-            Use the key of an agent that was registered with a user token. Alternatively, the operator can \
-            set `agents.hosts` to `everybody`";
+        let why = "this key cannot run hosted agents, because its agent was registered without an owner. \
+                   Use the key of an agent that a user owns. Alternatively, ask the operator to set \
+                   `agents.hosts` to `everybody`";
         return Err(Refusal::saying(ErrorCode::Forbidden, why));
     }
     Ok(Identity { principal, agent: agent.id, user: agent.owner })

@@ -42,7 +42,7 @@ use crate::http::upgrade::{check_opening, open_for, text};
 
 const PREFIX: &str = "/agents/";
 const NEEDS_OWNER: &str =
-    "access denied. Use a user token of this agent's owner, or the key of any agent that has the same owner";
+    "only this hosted agent's owner has access. Use the owner's user token, or one of the owner's agent keys";
 
 pub fn routes(routes: Routes) -> Routes {
     routes
@@ -164,7 +164,7 @@ async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<New
         && !is_raw()
     {
         return Err(Denial::Unsupported(
-            "sub-agents are not supported. Connect to a top-level agent instead",
+            "this hosted agent does not support sub-agents. Connect without `/sub/...` in the URL",
         ));
     }
     let mut credential = None;

@@ -203,8 +203,8 @@ impl Narrator {
         let kept = self.seen.article();
         if kept != ARTICLE[0] {
             return Err(format!(
-                "the demo failed a check: after worker A was killed, the stream should still contain \
-                 the article's first sentence, but it contains {kept:?}"
+                "the demo expected the stream to keep the article's first sentence after worker A was \
+                 killed. Instead, the stream contains {kept:?}"
             )
             .into());
         }

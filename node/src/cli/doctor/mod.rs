@@ -199,8 +199,8 @@ fn io_uring(config: &Config, report: &mut Report) {
         Some(Err(error)) => report.skip(
             "io_uring",
             &format!(
-                "not available on this machine, so sending a message to many WebSockets uses more CPU: \
-                 {error}"
+                "not available on this machine: {error}. Muster works without io_uring, but broadcasts use \
+                 more CPU"
             ),
         ),
         None => report.skip("io_uring", "turned off by the setting `http.io_uring`"),
