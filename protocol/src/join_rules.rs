@@ -25,8 +25,8 @@ pub fn may_connect(mount: Mount, principal: &Principal) -> Result<(), Refusal> {
         Mount::Main => (true, ""),
         Mount::User => (
             principal.agent.is_some(),
-            "/user_socket requires an agent. If you connect with a user token, set the `agent_id` \
-             parameter to one of the user's agents",
+            "/user_socket requires the `agent_id` parameter when you connect with a user \
+                token. Set it to the id of one of your agents",
         ),
     };
     let refuse = |message: &str| Refusal::saying(ErrorCode::Forbidden, message);

@@ -120,7 +120,8 @@ impl Timer {
             (None, None, None, Some(cron)) if cron.len() <= NAME_BYTES_MAX => next_by(cron, now)?.unix_ms(),
             _ => {
                 return Err(
-                    "a timer requires a time, a delay, an interval of up to 30 days, or a cron expression"
+                    "a timer requires a time, a delay, an interval or a cron expression. Set exactly \
+                        one of them. An interval can be at most 30 days"
                         .into(),
                 );
             }

@@ -380,7 +380,7 @@ impl Negotiation {
                 Step::refused(Refusal::field(
                     ErrorCode::AmountMismatch,
                     "after_round",
-                    "is not the latest round of the negotiation. Read the latest offer before you make yours",
+                    "does not match the number of the latest round. Read the latest offer before you make yours",
                 ))
             }
             Command::Offer { amount, signature, key, after_round, .. } => {

@@ -24,8 +24,7 @@ pub(super) const INVALID_LAST: Problem = Problem::Invalid("`last` must be a non-
 pub(super) const INVALID_GROUP: Problem =
     Problem::Invalid("`group` must be a string of 1 to 64 bytes, without control characters.");
 pub const INVALID_SLOTS: Problem = Problem::Invalid(
-    "`slots` must be an integer from 0 to 100, and requires `group`. It sets how many messages this \
-        subscriber can process at once.",
+    "`slots` must be an integer from 0 to 100. If you set `slots`, you must also set `group`.",
 );
 const UNKNOWN_OPTION: Problem = Problem::Invalid(
     "The query string of a channel name can contain only `since`, `last`, `group` and `slots`.",

@@ -75,7 +75,8 @@ impl<'a> Exchanged<'a> {
                 None => new.push(answer),
                 Some(had) if had.get("value").map(fingerprint) == answer.value.as_ref().map(fingerprint) => {}
                 Some(_) => {
-                    let message = "one of these tool calls or approval requests already has a different answer, which cannot be changed";
+                    let message = "you already sent a different answer for one of the tool calls or approval \
+                        requests. An answer cannot be changed";
                     return Err(Refusal::field(ErrorCode::AlreadyAnswered, "input", message));
                 }
             }
@@ -231,7 +232,8 @@ impl Request {
             match message.role.as_str() {
                 "assistant" => {
                     return Err(refused(
-                        "must not be an assistant message, because editing a stored history is not supported",
+                        "must not be an assistant message. Muster already stores the assistant's earlier \
+                            messages, so send only the new input",
                     ));
                 }
                 "tool" => {

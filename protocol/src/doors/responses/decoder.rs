@@ -146,7 +146,7 @@ impl EventDecoder {
                     && item.json("content").as_str() == "[]" =>
             {
                 return Some(Failure::transient(
-                    "the server retracted text that it had already streamed, so the answer cannot be used",
+                    "the server streamed part of an answer and then retracted it, so the answer cannot be used",
                 ));
             }
             "message" => self.whole_message(item, is_streamed, parts),
@@ -175,8 +175,8 @@ impl EventDecoder {
             }
             kind if FOR_CLIENT.contains(&kind) => {
                 return Some(Failure::malformed(&format!(
-                    "the response contains a `{kind}` item for the client to handle, but `muster \
-                     connect` supports only function calls"
+                    "the response contains a `{kind}` item, which `muster connect` cannot handle. \
+                        Configure the server to use function calls instead"
                 )));
             }
             _ => self.others.push(RESPONSES.raw(item)),

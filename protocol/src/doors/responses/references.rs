@@ -14,7 +14,8 @@ use crate::tasks::record::Task;
 
 /// Each reference may cost a read of a task's whole output.
 const REFERENCES_MAX: usize = 1_000;
-const ADVICE: &str = "send the full items instead of references, for example by setting `store: false`";
+const ADVICE: &str = "Replace each reference with the full item. Some client libraries do this for you \
+    if you set `store: false`";
 
 /// A request's input while its references are being replaced.
 pub struct References {
@@ -59,7 +60,7 @@ impl Reference {
 }
 
 fn not_found(place: usize) -> Refusal {
-    let message = format!("must refer to an item in one of your unexpired responses: {ADVICE}");
+    let message = format!("must refer to an item in one of your unexpired responses. {ADVICE}");
     Refusal::saying(ErrorCode::NotFound, message).named(format!("input[{place}].id"))
 }
 
@@ -78,7 +79,7 @@ impl References {
         if unresolved.len() > REFERENCES_MAX {
             return Err(invalid(
                 "input",
-                &format!("must have at most {REFERENCES_MAX} item references: {ADVICE}"),
+                &format!("must have at most {REFERENCES_MAX} item references. {ADVICE}"),
             ));
         }
         Ok((!unresolved.is_empty()).then_some(Self { input, unresolved, added_bytes: 0 }))

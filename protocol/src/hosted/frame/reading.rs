@@ -107,9 +107,9 @@ impl Flat<'_> {
             }
         }
         if self.classes.iter().filter(|class| class.marketplace.is_some()).count() > 1 {
-            return Err(
-                "only one class on a host can receive tasks, but several classes set `marketplace`".into()
-            );
+            return Err("only one class on a host can set `marketplace`, the option that lets a class \
+                    receive tasks. Remove the option from the other classes"
+                .into());
         }
         let slots = self.slots.unwrap_or(SLOTS_MAX).min(SLOTS_MAX);
         Ok(Hello { classes: self.classes, slots, resume: self.resume.map(|session| (session, self.got)) })
@@ -173,7 +173,8 @@ impl Flat<'_> {
             Ok((
                 *number,
                 page.ok_or(
-                    "each database page must be 4096 bytes encoded as Base64, with a page number below the frame's `size`",
+                    "the host sent an invalid database page. A page must be 4096 bytes encoded as \
+                        Base64. The page number must be less than the frame's `size` field",
                 )?,
             ))
         };

@@ -207,8 +207,9 @@ impl Instance {
         let frame = frame::event(self.start(), self.run.numbers, client, &waiting.event, waiting.again);
         let most = Sizes::of(&self.limits).frame_bytes_max();
         if frame.as_bytes().len() + ENVELOPE_BYTES > most {
-            let problem =
-                format!("the JSON-encoded data exceeds the {most} bytes that a hosted agent can receive");
+            let problem = format!(
+                "the data sent to the hosted agent is too large. As JSON, it exceeds the limit of {most} bytes"
+            );
             return self.refuse(&waiting, Failure::TooLarge, problem.into());
         }
         self.order(HostOrder::Event(frame));

@@ -207,7 +207,7 @@ impl Instance {
             self.refuse(
                 &waiting,
                 Failure::NotRun,
-                "a scheduled run of a timer was skipped because the timer was changed".into(),
+                "the timer was changed while it was waiting to run, so this run was skipped".into(),
             );
         }
     }

@@ -231,7 +231,7 @@ impl Document {
                 // A side is bound only by what it has signed.
                 if self.accept.agent_id != agent {
                     return Err(format!(
-                        "`{what}` is missing. An agreement can omit an agent's offer only if that agent signed the acceptance"
+                        "`{what}` is missing, so the agreement has a signature from only one of the two agents"
                     ));
                 }
                 continue;

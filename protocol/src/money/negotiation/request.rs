@@ -40,7 +40,7 @@ impl OpenRequest {
     pub fn other(&self) -> Result<Option<AgentId>, Refusal> {
         match (self.to_agent_id, self.provider_agent_id) {
             (Some(to), Some(provider)) if to != provider => {
-                let message = "must equal `to_agent_id`, because both fields identify the other agent";
+                let message = "must equal `to_agent_id` if you send both. The two fields mean the same, so you can omit one";
                 Err(Refusal::field(ErrorCode::InvalidPayload, "provider_agent_id", message))
             }
             (to, provider) => Ok(to.or(provider)),

@@ -392,7 +392,7 @@ fn the_only_offer_there_is_can_be_accepted() {
     assert_eq!(document.verify(Some(&server().public())).unwrap().len(), 7);
     // What a side has not signed binds it to nothing, whatever a server says.
     let neither = Document { client_offer: None, ..document.clone() };
-    assert!(neither.verify(None).unwrap_err().0.contains("only if that agent signed the acceptance"));
+    assert!(neither.verify(None).unwrap_err().0.contains("signature from only one of the two agents"));
     let unsigned = open_with(Opening { signature: None, ..opening() }).unwrap();
     assert_eq!(code(&unsigned, &accept(&unsigned, 2, "80")), ErrorCode::OffersIncomplete);
 }

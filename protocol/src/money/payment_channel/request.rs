@@ -45,11 +45,11 @@ impl OpenRequest {
         let deposit_b = self.counterparty_deposit.unwrap_or_default();
         let total = self.deposit.micros().checked_add(deposit_b.micros());
         if total.is_none_or(|total| total == 0) {
-            return Err(Refusal::field(
-                ErrorCode::InvalidAmount,
-                "deposit",
-                "the sum of `deposit` and `counterparty_deposit` is zero or too large",
-            ));
+            let message = match total {
+                Some(_) => "the sum of `deposit` and `counterparty_deposit` must be greater than zero",
+                None => "the sum of `deposit` and `counterparty_deposit` is too large",
+            };
+            return Err(Refusal::field(ErrorCode::InvalidAmount, "deposit", message));
         }
         let channel = Channel {
             id: self.channel_id.unwrap_or(id),
