@@ -67,8 +67,8 @@ pub fn start(config: &LogConfig) -> Result<(), ConfigError> {
     for word in unknown {
         tracing::warn!(
             word,
-            "`log.level` contains a word that is not a log level; the word is treated as the name of a \
-             module to log"
+            "`log.level` contains a word that is not a log level, so the node treats the word as a module \
+             name. Check the spelling"
         );
     }
     std::panic::set_hook(Box::new(|panic| {

@@ -181,9 +181,9 @@ async fn open_store(config: &Config) -> Result<(Arc<dyn Store>, Arc<dyn FigureSt
     if !store.is_embedded() && has_embedded && opened.is_empty().await? {
         let folder = store.data_dir.display();
         tracing::warn!(
-            "this node uses the empty PostgreSQL database at `store.url`, and ignores the existing \
-             embedded store in {folder}. To copy the existing data to PostgreSQL, stop this node and \
-             run: muster store copy --from {folder} --to store.url"
+            "this node is using an empty PostgreSQL database. Your earlier data is still in {folder}. To \
+             copy that data to PostgreSQL, stop this node and run: muster store copy --from {folder} \
+             --to store.url"
         );
     }
     let figures = opened.figures(limits)?;
@@ -207,17 +207,17 @@ fn check_plaintext(config: &Config, has_tls: bool) -> Result<(), RunError> {
     if has_tls || config.http.allow_plaintext || address.ip().is_loopback() {
         return Ok(());
     }
-    Err("`http.listen` is not a loopback address, and TLS is not configured. Set `http.tls_certificate` \
-         and `http.tls_key`. If a proxy terminates TLS, set `http.allow_plaintext = true` instead"
+    Err("TLS is required, because `http.listen` is not a loopback address. Set `http.tls_certificate` and \
+        `http.tls_key`. If a proxy terminates TLS, set `http.allow_plaintext = true` instead"
         .into())
 }
 
 /// A cluster needs a shared store, which the embedded one is not.
 fn check_cluster(config: &Config) -> Result<(), RunError> {
     if config.cluster.is_clustered() && config.store.is_embedded() {
-        return Err("the nodes of a cluster cannot share the embedded store in `store.data_dir`. Set \
-             `store.url` or MUSTER_STORE_URL to a PostgreSQL database. To run a single node instead, \
-             remove the settings `cluster.listen` and `cluster.transport`"
+        return Err("the nodes of a cluster cannot share the embedded store. Set `store.url` or \
+            MUSTER_STORE_URL to a PostgreSQL database. To run a single node instead, remove the settings \
+            `cluster.listen` and `cluster.transport`"
             .into());
     }
     Ok(())
@@ -254,8 +254,8 @@ async fn operator(
         if is_guessable {
             tracing::warn!(
                 "the operator token has fewer than 20 characters and could be guessed. Choose a longer \
-                 token. To protect this short token, the node temporarily rejects it from any IP \
-                 address that has sent many wrong credentials"
+                 token. Until you do, too many failed logins from your IP address will temporarily lock \
+                 you out"
             );
         }
         return Ok((OperatorToken { hash: secret.hash(), is_guessable }, None));
@@ -342,13 +342,12 @@ impl Node {
         if tokio::time::timeout(STREAMS_MOVE_WITHIN, moved).await.is_err() {
             tracing::warn!(
                 streams = app.core.streams.held(),
-                "this node is shutting down, but some streams have not yet been taken over by another node"
+                "timed out waiting for other nodes to take over this node's streams. The shutdown continues"
             );
         }
         if tokio::time::timeout(LAST_SEEN_TIMEOUT, jobs::record_offline_agents(&app.core, 0)).await.is_err() {
             tracing::warn!(
-                "timed out while saving when each agent was last online, so some last-seen times may be \
-                 out of date"
+                "timed out while saving the agents' last-seen times. Some of these times may be out of date"
             );
         }
         if let Err(error) = app.core.news.flush().await {
@@ -359,8 +358,8 @@ impl Node {
             tracing::warn!(%error, "cannot store the latest analytics counters");
         }
         if let Err(error) = app.realtime.meters.flush().await {
-            tracing::warn!(%error, "cannot save the apps' latest realtime usage before shutdown, so the reported usage may \
-                 be too low");
+            tracing::warn!(%error, "cannot save the usage counters of realtime channels before shutdown. \
+                The reported usage may be too low");
         }
         if let Some(traces) = traces {
             let _late = tokio::time::timeout(LAST_TRACES_TIMEOUT, app.core.tasks.traces.export()).await;

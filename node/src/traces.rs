@@ -128,8 +128,8 @@ impl Otlp {
         } else {
             self.queued.fetch_sub(1, Ordering::Relaxed);
             DROPPED.failed(
-                &"a span was dropped, because the queue of trace spans to export is full. Raise \
-                `OTEL_BSP_MAX_QUEUE_SIZE`, or sample fewer tasks",
+                &"a trace span was dropped, because the export queue is full. Raise \
+                    `OTEL_BSP_MAX_QUEUE_SIZE`, or trace fewer tasks",
             );
         }
     }

@@ -181,7 +181,7 @@ test("the operator reads everything, and changes nothing by it", async () => {
       [unnamed.status, unnamed.error.message],
       [
         403,
-        "the operator token has no account of its own, so set the X-Agent-ID or X-User-ID header to select the account to read",
+        "the operator token has no account of its own. Set the X-Agent-ID or X-User-ID header to the account that you want to read",
       ],
       path,
     );
@@ -191,7 +191,7 @@ test("the operator reads everything, and changes nothing by it", async () => {
   const ofUser = await server.request("GET", "/api/v1/messages", { ...as, headers: { "x-user-id": user.id } });
   assert.notEqual(
     ofUser.error?.message,
-    "the operator token has no account of its own, so set the X-Agent-ID or X-User-ID header to select the account to read",
+    "the operator token has no account of its own. Set the X-Agent-ID or X-User-ID header to the account that you want to read",
     "a user is somebody, too",
   );
   assert.ok((await ids("webhooks")).includes(webhook.id));

@@ -180,8 +180,8 @@ impl WebhookClient {
 }
 
 const NO_ANSWER: &str = "no answer in time";
-const REFUSED: &str = "is an address that is not public. To allow a private address, the operator can add its network to the \
-    setting `webhooks.allow_private`";
+const REFUSED: &str = "is an address that is not public. Use a public address, or ask the operator to add \
+    the private network to the setting `webhooks.allow_private`";
 
 impl Target {
     fn request(&self, method: Method) -> http::request::Builder {
@@ -221,7 +221,9 @@ impl Target {
                 .ok_or("must have a port number of at most 65535")?,
         };
         if !is_port_allowed(port) {
-            return Err("must not use a port that is reserved for another protocol".to_owned());
+            return Err(
+                "must not use a port that is reserved for another protocol, such as 25 (SMTP)".to_owned()
+            );
         }
         // What the resolver of the system takes for an address though it is not written like one (127.1, 0x7f000001) is
         // looked at once it is resolved, like any name.

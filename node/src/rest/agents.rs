@@ -485,8 +485,8 @@ pub async fn set_public_key(
                 (Some(_), _) if by_operator => {}
                 (Some(old), Some(signature)) => old.verify(&public_key_statement(id, &key), signature)?,
                 (Some(_), None) => {
-                    let message = "is required to replace a public key. Use the old private key to sign the \
-                        `agent.public_key` statement, which contains the agent's id and the new public key";
+                    let message = "is required to replace a public key. Sign the change with the old \
+                        private key. For the text to sign, see `agent.public_key` in docs/signing.md";
                     return Err(Refusal::field(ErrorCode::InvalidSignature, "signature", message));
                 }
                 (None, _) => {}

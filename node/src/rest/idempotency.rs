@@ -94,8 +94,8 @@ pub async fn once<F: Future<Output = Response<Body>>>(
         kept.body.as_deref().unwrap_or_default(),
     );
     if let Err(error) = app.core.idempotency.end(keyed, kept, subjects).await {
-        tracing::error!(%error, "cannot store the response to a request that has an idempotency key. If the client repeats the \
-            request after a minute, the request may run again");
+        tracing::error!(%error, "cannot store the response to a request that has an idempotency key. If the \
+            client repeats the request, the request may run twice");
     }
     Response::from_parts(head, Body::from(body))
 }

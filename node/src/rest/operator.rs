@@ -70,8 +70,8 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
     if agent.is_none() && user.is_none() && needs_somebody(&segments(parts)) {
         return Err(Refused(Refusal::saying(
             ErrorCode::Forbidden,
-            "the operator token has no account of its own, so set the X-Agent-ID or X-User-ID header to \
-             select the account to read",
+            "the operator token has no account of its own. Set the X-Agent-ID or X-User-ID header to the \
+             account that you want to read",
         )));
     }
     let principal = Principal {

@@ -131,8 +131,8 @@ fn no_pages(name: &str, known: &[&str]) -> Refusal {
     let (instead, hint) = if known.contains(&"offset") {
         (
             "offset",
-            "page numbers are not supported. To get the next page, pass `offset`, or pass the `cursor` \
-             value from `meta.pagination` in the previous response",
+            "page numbers are not supported. Use `offset` or `cursor` instead. Each response has the next \
+             cursor in `meta.pagination`",
         )
     } else if known.contains(&"cursor") {
         (

@@ -185,7 +185,7 @@ async fn by_ticket(
 }
 
 fn no_ticket() -> Refused {
-    let message = "cannot open the stream, because the ticket (a short-lived credential) in the URL has expired or is \
-        for another task. Create a new stream ticket, and use it within a minute";
+    let message = "the stream ticket in the URL has expired or is for another task. Create a new stream \
+        ticket, and use it within a minute";
     Refused(Refusal::saying(ErrorCode::Unauthenticated, message))
 }

@@ -41,22 +41,23 @@ pub struct WebhookRequest {
 
 impl WebhookRequest {
     fn read(self) -> Result<NewWebhook, Refusal> {
-        let twice = |field| {
+        let twice = |field, name: &str| {
             Refusal::field(
                 ErrorCode::InvalidPayload,
                 field,
-                "is an alias of another field that you sent with a different value. Send only one of \
-                 the two fields (`callback_url` is an alias of `url`, and `event_types` is an alias of \
-                 `events`)",
+                format!(
+                    "is an alias of `{name}`, but you sent different values for the two fields. Send only \
+                 `{name}`"
+                ),
             )
         };
         let url = match (self.url, self.callback_url) {
-            (Some(url), Some(other)) if url != other => return Err(twice("callback_url")),
+            (Some(url), Some(other)) if url != other => return Err(twice("callback_url", "url")),
             (Some(url), _) | (None, Some(url)) => url,
             (None, None) => return Err(Refusal::field(ErrorCode::InvalidPayload, "url", "is required")),
         };
         let events = match (self.events, self.event_types) {
-            (Some(events), Some(other)) if events != other => return Err(twice("event_types")),
+            (Some(events), Some(other)) if events != other => return Err(twice("event_types", "events")),
             (Some(events), _) | (None, Some(events)) => events,
             (None, None) => Vec::new(),
         };

@@ -30,8 +30,9 @@ const CREDENTIAL_OPTIONS: [(&str, Key); 5] = [
     ("AWS_ENDPOINT_URL_STS", Key::StsEndpoint),
     ("AWS_EC2_METADATA_SERVICE_ENDPOINT", Key::MetadataEndpoint),
 ];
-const NO_CREDENTIALS: &str = "files.bucket: needs `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY` in the environment, or a workload \
-    identity. To use an EC2 instance's role, set `AWS_EC2_METADATA_DISABLED=false`";
+const NO_CREDENTIALS: &str = "files.bucket: no credentials were found. Set the environment variables \
+    `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`, or use a workload identity. On EC2, you can use the \
+    instance's role by setting `AWS_EC2_METADATA_DISABLED=false`";
 
 fn variable(environment: &Environment, name: &str) -> Option<String> {
     environment.iter().find(|(known, _)| known == name).and_then(|(_, value)| config::given(value))

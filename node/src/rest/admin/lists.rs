@@ -103,7 +103,8 @@ impl ListQuery {
         let selection = self.selection().read(app.core.environment.now())?;
         if !listing.by_selection && selection != Selection::default() {
             return Err(Refusal::invalid(
-                "this list cannot be filtered by tags, error or time. Remove those filters",
+                "this list cannot be filtered by `tags`, `error_type`, `failed_step`, `created_after` or \
+                 `created_before`. Remove those query parameters",
             )
             .into());
         }

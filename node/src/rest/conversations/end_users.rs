@@ -39,7 +39,7 @@ pub(crate) fn apply(
         return Err(Refusal::field(
             ErrorCode::InvalidPayload,
             "end_users.agent_id",
-            "must be the id of an agent that is listed in the app's `agents` field",
+            "must be one of the ids in the app's `agents` field",
         ));
     }
     Ok(())

@@ -55,8 +55,8 @@ impl From<Denied> for Rejection {
             Denied::Expired => Self::Closed(CloseCode::TokenExpired, "the token has expired"),
             Denied::Outside => Self::Closed(
                 CloseCode::OutOfReach,
-                "none of the token's channels is allowed by the app key that signed the token. Check \
-                 the key's `channel_patterns`",
+                "none of the token's channels is allowed. At least one channel must match the app key's \
+                 `channel_patterns`",
             ),
         }
     }

@@ -7,7 +7,8 @@ use muster_protocol::conversations::end_user::check_targets;
 use muster_protocol::realtime::app::{App, KeyKind};
 use muster_protocol::realtime::bridge::peer_of;
 use muster_protocol::realtime::grant::{
-    Claims, LIFETIME_MAX_S, METADATA_BYTES_MAX, PEER_METADATA_BYTES_MAX, PERMISSIONS_MAX, check_metadata,
+    Claims, Denied, LIFETIME_MAX_S, METADATA_BYTES_MAX, PEER_METADATA_BYTES_MAX, PERMISSIONS_MAX,
+    check_metadata,
 };
 use muster_protocol::realtime::names::check_peer;
 use muster_protocol::realtime::problem::Problem;
@@ -81,11 +82,13 @@ pub async fn create_token(app: State, asker: RealtimeCaller, body: Bytes) -> Han
                 backend.may_name(peer)?;
                 // Reject an unusable token now rather than when its peer connects.
                 let checked = claims.clone().grant(backend.known.key.clone(), app.core.environment.now());
-                checked.map_err(|_| {
-                    wrong(
-                        "the field `channels` must have at most 100 items. At least one of the channels \
-                        must match the `channel_patterns` of the app key",
-                    )
+                checked.map_err(|denied| match denied {
+                    Denied::Outside => {
+                        wrong("at least one of the `channels` must match the app key's `channel_patterns`")
+                    }
+                    Denied::Invalid | Denied::Expired => {
+                        wrong("the field `channels` must have at most 100 items, each a valid pattern")
+                    }
                 })?;
             }
             signed(&claims, backend.known.key.name(), &backend.secret)
@@ -116,8 +119,8 @@ fn for_end_user(
     let is_theirs =
         bound.end_users.as_ref().is_some_and(|settings| caller.principal.agent == Some(settings.agent_id));
     let Some(KeyKind::Secret(secret)) = bound.signing_key.as_ref().filter(|_| is_theirs) else {
-        let message = "this agent cannot create end user tokens (tokens with `targets`). Only the agent in the app's \
-            `end_users.agent_id` setting can create these tokens. Use that agent's key";
+        let message = "this agent cannot create end user tokens. The app's `end_users.agent_id` setting \
+            specifies which agent can create them. Use that agent's key";
         return Err(RealtimeError(Problem::ActionNotPermitted, Some(message.into())));
     };
     if request.channels.as_ref().is_some_and(|channels| !channels.is_empty()) {

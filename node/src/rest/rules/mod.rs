@@ -28,8 +28,8 @@ pub async fn owner_for(app: &App, caller: &Caller) -> Result<UserId, Refused> {
     match &app.core.accounts.users(PageRequest { limit: 2, after: None }).await?.items[..] {
         [only] if caller.is_operator() => Ok(only.id),
         _ => {
-            let message = "specify which user owns the rules. Use the X-User-ID header, the `--owner` option, or the \
-                console's Rules page";
+            let message = "specify which user owns the rules. Set the X-User-ID header, or pass `--owner` \
+                on the command line. In the console, use the Rules page";
             Err(Refusal::saying(ErrorCode::Forbidden, message).into())
         }
     }

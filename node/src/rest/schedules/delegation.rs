@@ -121,7 +121,6 @@ fn no_conversation() -> Refusal {
     Refusal::field(
         ErrorCode::InvalidPayload,
         "conversation",
-        "must be set to the name of a conversation. There is no default, because the calling task is \
-         not part of a conversation",
+        "is required, because this task is not part of a conversation",
     )
 }

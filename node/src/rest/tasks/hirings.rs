@@ -54,8 +54,8 @@ async fn client_of(app: &App, caller: &Caller, request: &HireRequest) -> Result<
             "only an agent can hire another agent, and you have no agent. Register an agent first",
         )),
         (Some(_), Some(_)) => Err(refuse(
-            "you have several agents, so specify which of them submits the task. Put that agent's id in \
-             this field or in the X-Agent-ID header",
+            "is required, because you have several agents. Specify the id of the agent that submits the \
+             task",
         )),
     }
 }

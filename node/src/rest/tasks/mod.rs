@@ -239,20 +239,21 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
     match (params.role, caller.principal.agent) {
         (None, _) => {}
         (Some(role), Some(agent)) => {
-            let side = match role {
-                ListRole::Provider => &mut filter.provider,
-                ListRole::Client => &mut filter.client,
+            let (side, other) = match role {
+                ListRole::Provider => (&mut filter.provider, "provider_agent_id"),
+                ListRole::Client => (&mut filter.client, "client_agent_id"),
             };
             if side.replace(agent).is_some_and(|named| named != agent) {
-                let message = "this parameter conflicts with another filter. For example, `role=provider` already \
-                    selects your agent as the provider, so you cannot also specify a different provider. \
-                    Remove one of the two filters";
+                let message = format!(
+                    "must not be combined with another agent's id in `{other}`. Remove one of the \
+                    two parameters"
+                );
                 return Err(Refusal::field(ErrorCode::InvalidPayload, "role", message).into());
             }
         }
         (Some(_), None) => {
-            let message = "this parameter selects tasks by an agent's role (client or provider), but the request does \
-                not identify an agent. Set the X-Agent-ID header";
+            let message = "must be used with an agent. Set the X-Agent-ID header to the agent whose tasks \
+                you want to list";
             return Err(Refusal::field(ErrorCode::InvalidPayload, "role", message).into());
         }
     }
