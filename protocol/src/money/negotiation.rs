@@ -380,7 +380,7 @@ impl Negotiation {
                 Step::refused(Refusal::field(
                     ErrorCode::AmountMismatch,
                     "after_round",
-                    "does not match the number of the latest round. Read the latest offer before you make yours",
+                    "must match the number of the latest round. Read the latest offer before you make yours",
                 ))
             }
             Command::Offer { amount, signature, key, after_round, .. } => {
