@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { Attempt } from "../typescript/dist/worker/attempt.js";
 import { supervise } from "../typescript/dist/worker/supervisor.js";
 import { taskOf } from "../typescript/dist/worker/task.js";
@@ -11,9 +12,11 @@ const REFUSALS = {
   room: { reason: "limit_reached", setting: "limits.open_children_max", limit: 1 },
 };
 
-async function sleepMsAfter(...refusals) {
-  const request = async (_method, _path, { children }) =>
-    children.map(({ task }) => ({ refusal: REFUSALS[task.capability] }));
+async function sleepMsAfter(refusals, onRequest = () => {}) {
+  const request = async (_method, _path, { children }) => {
+    await onRequest(attempt);
+    return children.map(({ task }) => ({ refusal: REFUSALS[task.capability] }));
+  };
   const sent = {};
   const transport = { api: { request }, needsSlot: true, send: async (action, fields) => (sent[action] = fields) };
   const attempt = new Attempt(transport, { task: { id: "parent" }, attempt: 1, last_seq: 0 });
@@ -22,7 +25,17 @@ async function sleepMsAfter(...refusals) {
 }
 
 test("a task that waits for both its budget and room among its children takes the shorter wait", async () => {
-  assert.equal(await sleepMsAfter("budget"), 3_600_000);
-  assert.equal(await sleepMsAfter("room"), 5_000);
-  assert.equal(await sleepMsAfter("budget", "room"), 5_000);
+  assert.equal(await sleepMsAfter(["budget"]), 3_600_000);
+  assert.equal(await sleepMsAfter(["room"]), 5_000);
+  assert.equal(await sleepMsAfter(["budget", "room"]), 5_000);
+});
+
+test("a task is not parked during a request that the end of another child has started", async () => {
+  let requests = 0;
+  const endChildDuringHold = async ({ children }) => {
+    if (++requests === 1) setImmediate(() => children.noteEnd());
+    else await sleep(100);
+  };
+  assert.equal(await sleepMsAfter(["budget", "room"], endChildDuringHold), 5_000);
+  assert.equal(requests, 2);
 });

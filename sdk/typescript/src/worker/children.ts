@@ -168,6 +168,8 @@ export class Children {
   #start(): void {
     if (this.#isCreating || this.#queue.length === 0 || this.#room <= 0) return;
     this.#isCreating = true;
+    // The supervisor may be about to park the task, which would drop the request.
+    this.#attempt.changed.notify();
     // Calls that begin together are all queued by then.
     queueMicrotask(() => void this.#sendAll());
   }

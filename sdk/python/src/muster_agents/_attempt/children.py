@@ -176,6 +176,8 @@ class Children:
     def _start(self) -> None:
         if not self.is_sending and self._queue and self._room > 0:
             self.is_sending = True
+            # The supervisor may be about to park the task, which would drop the request.
+            self._attempt.changed.notify()
             self._attempt.spawn(self._send_all())
 
     async def _send_all(self) -> None:
