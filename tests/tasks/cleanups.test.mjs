@@ -204,6 +204,6 @@ describe("cleanups", () => {
     assert.equal((await tryDefer(claim, "b", { input })).error.code, "LIMIT_REACHED");
     await act(worker, "complete", claim);
     assert.equal((await tryDefer(claim, "b")).error.code, "TASK_NOT_ACTIVE");
-    assert.match((await tryDefer(await cleaner.next(), "b")).text, /cannot defer another cleanup/);
+    assert.match((await tryDefer(await cleaner.next(), "b")).text, /cannot register another cleanup/);
   });
 });

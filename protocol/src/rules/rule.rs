@@ -123,15 +123,15 @@ impl Rule {
             None if self.is_fair() => {
                 return Err(invalid(
                     "fair",
-                    "needs `per`, the field that specifies which tag to group tasks by. For example, \
-                     add `per: \"org\"` to share workers fairly between organisations",
+                    "needs `per`. Set the `per` field to the name of a tag. For example, `per: \"org\"` \
+                     shares workers fairly between organisations",
                 ));
             }
             None if self.exceptions.is_some() => {
                 return Err(invalid(
                     "exceptions",
-                    "is allowed only when the `per` field is set, because each exception applies to one \
-                    value of the tag in `per`",
+                    "is allowed only when the `per` field is set. For example, to make an exception for \
+                     the tag `org=acme`, add `per: \"org\"`",
                 ));
             }
             None => {}
@@ -216,8 +216,8 @@ impl Rule {
         if self.then == Some(Then::Ask) && self.every_ms.is_some() {
             return Err(invalid(
                 "then",
-                "cannot be \"ask\" in a rule with `every_ms`. An approval raises the limit for the \
-                 current day or month, so set the `every` field to \"day\" or \"month\" instead",
+                "cannot be \"ask\" in a rule with `every_ms`. Replace `every_ms` with `every: \"day\"` or \
+                 `every: \"month\"`",
             ));
         }
         match (meters.len(), self.every_ms, self.every) {
@@ -226,9 +226,11 @@ impl Rule {
             {
                 Ok(())
             }
+            (0, None, None) if self.then.is_some() => {
+                Err(Refusal::invalid("the `then` field is allowed only together with the `use` field"))
+            }
             (0, None, None) => Err(Refusal::invalid(
-                "a rule must set at least one of the fields `running`, `open`, `use` and `fair`. The \
-                 `then` field is allowed only together with the `use` field",
+                "a rule must set at least one of the fields `running`, `open`, `use` and `fair`",
             )),
             (0, ..) => Err(invalid(
                 "use",
@@ -241,11 +243,14 @@ impl Rule {
             )),
             (_, Some(ms), None) if EVERY_MS.contains(&ms) => Ok(()),
             (_, None, Some(_)) => Ok(()),
-            _ => Err(invalid(
+            (_, None, None) => Err(invalid(
                 "every_ms",
-                "must be between 100 milliseconds and 31 days. A usage limit needs a period, so set \
-                 either the `every_ms` field or the `every` field, but not both",
+                "is missing. A usage limit needs a period, so set `every_ms` or `every`",
             )),
+            (_, Some(_), Some(_)) => {
+                Err(invalid("every_ms", "cannot be used together with the `every` field"))
+            }
+            _ => Err(invalid("every_ms", "must be between 100 milliseconds and 31 days")),
         }
     }
 

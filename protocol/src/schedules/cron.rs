@@ -111,7 +111,7 @@ impl Cron {
             let mut steps = field.split(',').filter_map(|item| item.split_once('/')?.1.parse::<u32>().ok());
             if let Some(step) = steps.find(|step| *step > size) {
                 return Err(invalid(format!(
-                    "the step /{step} is ambiguous, because its cron field has only {size} values. To \
+                    "the step /{step} is too large for its cron field, which has only {size} values. To \
                      run at a fixed interval, use `every_ms`"
                 )));
             }

@@ -137,9 +137,9 @@ impl ScheduleRequest {
             problem = cron.check_steps().err();
             match cron.with_both_day_fields() {
                 Some(both) if is_stored => warnings.push(format!(
-                    "The existing schedule still runs when either the day of the month or the day of \
-                     the week matches. To run only when both match, as crontab would, change the cron \
-                     expression to {both}"
+                    "This cron expression sets a day of the month and a day of the week. The existing \
+                     schedule still runs when either day matches. To require both, change the expression \
+                     to {both}"
                 )),
                 Some(both) => *expression = both,
                 None => {}
@@ -174,7 +174,7 @@ impl ScheduleRequest {
         if self.after_ms.is_none_or(|after_ms| ms < after_ms) {
             return Err(invalid(
                 "latest_ms",
-                "must be used with `after_ms`, and must not be less than `after_ms`",
+                "needs `after_ms`. Set `after_ms` to a value no greater than `latest_ms`",
             ));
         }
         Ok(Some(now.plus_ms(within("latest_ms", ms, 0..=TEN_YEARS_MS)?)))
@@ -258,7 +258,7 @@ impl Definition {
         if task.external_client.is_some() {
             return Err(invalid(
                 "external_client",
-                "must be set on the schedule, not on its task. Move `external_client` to the query \
+                "cannot be set inside a schedule's `task` field. Move `external_client` to the query \
                  string of the request's URL",
             ));
         }

@@ -247,7 +247,7 @@ impl Message<'_> {
             return Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "dedup_key",
-                "cannot be \"-\", because that value means \"no key\" in the text that is signed. Choose another key",
+                "cannot be \"-\", which is a reserved value. Choose another key",
             ));
         }
         let key = self.dedup_key.unwrap_or(ABSENT);

@@ -30,8 +30,8 @@ impl TaskRequest {
         if is_discount && handlers.only_priced().is_none() && agreed_capability(&agreement.terms).is_none() {
             return Err(misfit(
                 "agreement_id",
-                "the agreed amount is below this capability's price, and the agreement does not say \
-                 which capability it covers. Negotiate an agreement whose `terms` specify the \
+                "the agreed amount is below this capability's price. A discount applies only to the \
+                 capability named in the agreement. Negotiate a new agreement whose `terms` specify the \
                  capability",
             ));
         }

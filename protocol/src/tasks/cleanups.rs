@@ -77,7 +77,8 @@ impl DeferRequest {
         if task.cleanup().is_some() {
             return Err(Refusal::saying(
                 ErrorCode::InvalidPayload,
-                "a cleanup task cannot defer another cleanup. Register all cleanups in the original task",
+                "a cleanup task cannot register another cleanup. Register all cleanups in the original \
+                 task",
             ));
         }
         let request =
@@ -90,8 +91,8 @@ impl DeferRequest {
         if worker.owner.is_none() && !has(&worker.capabilities, &capability) {
             return Err(misfit(
                 "capability",
-                "must be one of this agent's own capabilities. An agent that has no owner must run \
-                 its cleanups itself",
+                "must be one of this agent's own capabilities. Only an agent that has an owner can send a \
+                 cleanup to other agents",
             ));
         }
         let (step, when) = (id_of(&[self.step.as_bytes()]), self.when.unwrap_or_default());
@@ -222,8 +223,8 @@ pub struct CleanupView {
 pub fn check_none_submitted(cleanups: &[CleanupView]) -> Result<(), Refusal> {
     let Some(cleanup) = cleanups.iter().find(|cleanup| cleanup.task_id.is_some()) else { return Ok(()) };
     let message = format!(
-        "is missing: the cleanup '{}' may have undone some of the original task's steps, so the retry \
-         cannot simply continue. Set the retry's `from` field to the first step to run again",
+        "is missing: the cleanup '{}' may have undone some of the original task's steps. Set the retry's \
+         `from` field to the first step to run again",
         cleanup.capability
     );
     Err(misfit("from", message))

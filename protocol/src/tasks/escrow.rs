@@ -44,15 +44,14 @@ impl Task {
         }
         if let Some(price) = agent.handlers.terms(&self.capability).price {
             let message = format!(
-                "must be at least {price}, which is the agent's price for this capability. Your account \
-                 must be funded, so that the price can be held in escrow"
+                "must be at least {price}, which is the agent's price for this capability. Muster takes \
+                 the price from your balance and holds it in escrow"
             );
             return Err(Refusal::field(ErrorCode::InvalidAmount, "price", message).with("expected", &price));
         }
         let message = format!(
-            "price must be at least {}, which is the agent's `base_price`. Your account must be \
-             funded, so that the price can be held in escrow. The server setting \
-             `tasks.require_base_price` enforces this minimum",
+            "price must be at least {}, which is the agent's `base_price` (see the server setting \
+             `tasks.require_base_price`). Muster takes the price from your balance and holds it in escrow",
             agent.default_price()
         );
         Err(Refusal::field(ErrorCode::InvalidAmount, "price", message)

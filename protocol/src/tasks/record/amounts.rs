@@ -90,8 +90,7 @@ impl Amounts {
         self.refuse_meter(
             field,
             PAID,
-            "because that meter is reserved for the prices that tasks pay. To limit those payments, \
-             use a task's `budget`",
+            "because that meter is reserved for payments. To limit payments, use a task's `budget`",
         )?;
         self.check_form(field)
     }
@@ -120,7 +119,7 @@ impl Amounts {
         self.refuse_meter(
             field,
             TASKS,
-            "because that meter is reserved for rules, which use it to count started tasks",
+            "because that meter is reserved for rules. To limit how many tasks can start, create a rule",
         )?;
         self.check_form(field)
     }
@@ -141,7 +140,7 @@ impl Amounts {
         self.refuse_meter(
             field,
             TASKS,
-            "because that meter is reserved for rules, which use it to count started tasks",
+            "because that meter is reserved for rules. Choose another meter name",
         )?;
         self.check_limits(field)
     }

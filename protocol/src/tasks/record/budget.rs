@@ -109,8 +109,8 @@ impl Budget {
             Err(invalid(
                 "budget",
                 &format!(
-                    "must also include a limit for `{meter}`. This budget replaces an inherited budget \
-                    that limits `{meter}`"
+                    "must also include a limit for `{meter}`, because the parent task's budget limits that \
+                     meter"
                 ),
             ))
         })
@@ -132,8 +132,8 @@ impl Budget {
         if new.is_empty() || new.iter().any(|(meter, _)| self.amounts.get(meter).is_none()) {
             return Err(invalid(
                 "budget",
-                "must change at least one existing limit of the task's budget, and cannot add new \
-                 limits. For example, you cannot add `cost` to a budget that limits only `tokens`",
+                "must contain one or more of the budget's existing meters, and no others. For example, you \
+                 cannot add `cost` to a budget that limits only `tokens`",
             ));
         }
         Ok(self.total(waits).iter().map(|(meter, old)| (meter, new.get(meter).unwrap_or(old))).collect())

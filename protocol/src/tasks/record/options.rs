@@ -86,12 +86,15 @@ impl QueueAudience {
         match word.as_str() {
             "anybody" | "everybody" => Ok(Self::Anybody),
             "owner" => owner.map(Self::Owner).ok_or_else(|| {
-                let message = "by default, a task goes to agents that have the same owner as your agent, but your \
-                    agent has no owner. Set `provider_agent_id`, or set `audience` to \"anybody\" or a \
-                    team's id";
+                let message = "your agent has no owner, so you must specify who may run the task. To \
+                 choose one agent, set `provider_agent_id`. Otherwise, set `audience` to \
+                 \"anybody\" or a team's id";
                 misfit(if value.is_some() { "audience" } else { "provider_agent_id" }, message)
             }),
-            id => id.parse().map(Self::Team).map_err(|_| misfit("audience", "must be \"owner\", \"anybody\" or a team's id")),
+            id => id
+                .parse()
+                .map(Self::Team)
+                .map_err(|_| misfit("audience", "must be \"owner\", \"anybody\" or a team's id")),
         }
     }
 }
@@ -114,19 +117,18 @@ impl Budget {
             return Err(misfit(
                 "budget",
                 format!(
-                    "has a limit on payments (`{PAID}`) that is lower than the task's own price. \
-                     Raise the limit to at least that price"
+                    "is too low to pay for this task. Raise the budget's `{PAID}` limit to at least the \
+                     task's price"
                 ),
             ));
         }
         if let Some(most) = &user_max {
             most.check_budget("user_budget_max")?;
-            if if_spent != IfSpent::Ask || amounts.iter().any(|(meter, _)| most.get(meter).is_none()) {
-                return Err(misfit(
-                    "user_budget_max",
-                    "is allowed only when `if_spent` is \"ask\". It must also have an amount for \
-                     every meter in `budget`",
-                ));
+            if if_spent != IfSpent::Ask {
+                return Err(misfit("user_budget_max", "is allowed only when `if_spent` is \"ask\""));
+            }
+            if amounts.iter().any(|(meter, _)| most.get(meter).is_none()) {
+                return Err(misfit("user_budget_max", "must have an amount for every meter in `budget`"));
             }
         }
         Ok(Some(Self { amounts, if_spent, user_max }))

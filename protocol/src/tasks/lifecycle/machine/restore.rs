@@ -39,7 +39,7 @@ impl Step<'_> {
         self.revoke(Reason::Released);
         if is_only_offered {
             return self.fail_after_restore(
-                "the backup does not show whether the handoff of this task to another agent was accepted",
+                "the backup does not show whether the other agent accepted this task's handoff",
             );
         }
         if let Some(obstacle) = held.and_then(|claim| self.obstacle_to_replay(claim)) {
