@@ -421,7 +421,7 @@ describe("demos that end early", () => {
   test("an address that cannot be listened on is a plain error", async () => {
     for (const [address, says] of [
       ["nonsense", /^muster: nonsense: /],
-      ["0.0.0.0:0", /^muster: `http\.listen` is not a loopback address/],
+      ["0.0.0.0:0", /^muster: TLS is required, because `http\.listen` is not a loopback address/],
       ["192.0.2.1:4000", /^muster: 192\.0\.2\.1:4000: /],
     ]) {
       const demo = await start("--listen", address);
