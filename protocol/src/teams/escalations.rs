@@ -67,8 +67,8 @@ impl Change {
             }
             if keys.len() >= KEYS_MAX {
                 let message = format!(
-                    "a team can create at most {KEYS_MAX} escalations per day that have an \
-                        idempotency key. Retry later, or omit `key`"
+                    "a team can use at most {KEYS_MAX} idempotency keys per day for escalations. \
+                     Retry later, or omit `key`"
                 );
                 return Err(Refusal::saying(ErrorCode::LimitReached, message));
             }

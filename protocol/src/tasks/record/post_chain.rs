@@ -45,9 +45,9 @@ impl PostChain {
     pub fn extended(self, used: &Amounts) -> Result<Self, Refusal> {
         if self.is_long() && self.budget.iter().any(|(meter, max)| used.get(meter) >= Some(max)) {
             let message = format!(
-                "cannot post another turn, because the budget ({}) is spent. This turn belongs to a \
-                 chain in which each turn posts the next one. The whole chain shares the budget of \
-                 the task that started it",
+                "cannot post another turn, because the budget ({}) is spent. A task shares its budget with \
+                 the turn that it posts, and with every turn posted from there. To allow more turns, give \
+                 the first task a larger budget",
                 self.budget
             );
             return Err(Refusal::saying(ErrorCode::BudgetSpent, message));

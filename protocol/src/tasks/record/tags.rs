@@ -74,7 +74,8 @@ pub fn check_name(name: &str, field: &'static str) -> Result<(), Refusal> {
         return Ok(());
     }
     let message = format!(
-        "a tag name must have 1 to {NAME_CHARS_MAX} characters, without `=` or leading or trailing spaces"
+        "a tag name must have 1 to {NAME_CHARS_MAX} characters. The name cannot contain `=` or control \
+         characters, and cannot start or end with a space"
     );
     Err(invalid(field, message))
 }
@@ -144,7 +145,8 @@ impl Tags {
         }
         let mut tags = Self::default();
         for (name, value) in &pairs {
-            let message = "is ambiguous. Separate name=value pairs with commas, or send a JSON object";
+            let message = "is ambiguous, because it is unclear where a tag's value ends. Separate \
+                name=value pairs with commas, or send a JSON object";
             let value = listed_value(value.trim()).ok_or_else(|| invalid(field, message))?;
             tags.0.insert(name.trim().to_owned(), value.to_owned());
         }

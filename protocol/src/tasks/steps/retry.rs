@@ -45,8 +45,8 @@ fn means_beginning(records: &[StepRecord], from: &Json) -> Result<bool, Refusal>
     }
     let Some(step) = records.iter().find(|record| record.name == START) else { return Ok(true) };
     Err(refused(format!(
-        "is ambiguous, because a step is named '{START}'. Use {} to retry from that step, or 0 to run \
-         all steps again",
+        "is ambiguous: '{START}' can mean the beginning of the task, but a step is named '{START}' too. \
+         Use {} to retry from that step, or 0 to run all steps again",
         step.number
     )))
 }
@@ -72,8 +72,8 @@ fn find<'a>(records: &'a [StepRecord], from: &Json) -> Result<&'a StepRecord, Re
 fn check_no_cleanup(records: &[StepRecord]) -> Result<(), Refusal> {
     let Some(cleanup) = records.iter().find(|record| record.cleanup) else { return Ok(()) };
     Err(refused(format!(
-        "is missing: step '{}' ran after the failure and may have undone earlier steps, so the retry \
-         cannot simply continue. Set the retry's `from` field to the first step to run again",
+        "is missing. Set `from` to the first step that the retry should run again. Earlier work may have \
+         been undone, because step '{}' ran after the failure",
         cleanup.name
     )))
 }

@@ -219,8 +219,8 @@ class Attempt:
             raise asyncio.CancelledError
         if node_output.get():
             raise Fatal(
-                "a graph node can write output, but cannot call other task operations, such as task.step() or "
-                "task.ask(): use LangGraph's @task or interrupt() instead"
+                "a graph node can only write output, and cannot call other task operations. Replace task.step() "
+                "with LangGraph's @task, and task.ask() with interrupt()"
             )
         return self.replay.nearest_open(own.scope if own else None)
 
@@ -355,8 +355,8 @@ class Attempt:
         """For an operation that an earlier attempt or task has finished: writes its output if this stream lacks it."""
         if state_of(record).get("output_omitted") and not record["attempt"]:
             message = (
-                "task %s: step %r wrote too much output to store. This retry reuses the step's return value, "
-                "but the output that the step wrote will be missing from the retry's stream"
+                "task %s: this retry's stream will not include the output of step %r, which was too large to "
+                "store. The step's return value is not affected"
             )
             log.warning(message, self.task["id"], record["name"])
         if self.replay.restore_output(scope, record):

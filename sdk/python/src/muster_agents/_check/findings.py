@@ -79,8 +79,8 @@ def judge(attempt: CheckAttempt, streamed: list[Part]) -> Finding:
     if hiding:
         outer = hiding[0].path[1].operation
         problem = (
-            f"Not checked past the {_named(outer.kind, outer.label)}. To go further, the check would have to "
-            "run that operation, but the check only replays recorded results."
+            f"Not checked past the {_named(outer.kind, outer.label)}. That operation would have to run again, "
+            "but the check only replays recorded results."
         )
         return Finding("unchecked", "unfinished_step", outer.label, problem, _BY_HAND)
     return OK

@@ -605,8 +605,8 @@ class AsyncClient(MarketplaceClient):
                 raise
             advice = (
                 "This key is not allowed to create end-user tokens. Use the key that `muster init` creates. If "
-                "you set up your app manually, use the key of the agent that submits tasks for the app's end "
-                "users."
+                "you set up your app manually, find the agent in the app's `end_users.agent_id` setting, and use "
+                "that agent's key."
             )
             raise Unauthorized(f"{advice} The server responded: {error}", error.code) from error
 

@@ -61,8 +61,8 @@ def _is_over(record: Record) -> bool:
 def _check_input(record: Record, asked: str, name: object) -> None:
     if record.get("digest", asked) != asked:
         raise ReplayDiverged(
-            f"the call {name!r} differs from the call that an earlier attempt made with the same id. A replay "
-            "must pass the same target and input, so compute those values in a step"
+            f"the call {name!r} has a different target or input than in an earlier attempt. Compute the target "
+            "and the input in a step, so that they stay the same in a replay"
         )
 
 
@@ -75,7 +75,7 @@ def _check_child(child: Child, task: TaskRequest) -> None:
     if not has_capability or len(agreements) > 1:
         raise ReplayDiverged(
             f"the calls to {task['provider_agent_id']} started in a different order than in an earlier "
-            "attempt: give each call an id"
+            "attempt. Give each call an id, so that a replay can find the call's recorded result"
         )
 
 
@@ -242,7 +242,7 @@ class _Mapping:
         if state_of(record).get("variant") not in (None, self._state.get("variant")):
             error = ReplayDiverged(
                 f"the map() calls to {self._label} started in a different order than in an earlier "
-                "attempt: give each call an id"
+                "attempt. Give each call an id, so that a replay can find the call's recorded result"
             )
             self._attempt.fail_with(error)
             raise error
