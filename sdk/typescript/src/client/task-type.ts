@@ -66,8 +66,8 @@ export function inputSchemaOf({ capability, input, inputSchema }: TaskType): obj
   } catch (cause) {
     const reason = (cause as Error).message;
     throw new TypeError(
-      `the input of "${capability}" cannot be converted to JSON Schema, so you must set \`inputSchema\`: ` +
-        `${reason}`,
+      `the input of "${capability}" cannot be converted to JSON Schema (${reason}). You must set ` +
+        "`inputSchema` yourself",
       { cause },
     );
   }

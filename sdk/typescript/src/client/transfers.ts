@@ -48,8 +48,8 @@ export function nameOf(data: FileData, given: string | undefined): string {
   if (given) return given;
   if (typeof data === "string")
     throw new TypeError(
-      "the file needs a name, because a string argument is treated as the file's content and not as a path. " +
-        "Pass `name`, or pass { path } to upload a file from disk",
+      "the file needs a name: pass `name`. If your string is a path and not the file's content, pass { path }" +
+        " instead",
     );
   const { name, path } = (data ?? {}) as { name?: unknown; path?: unknown };
   const own = typeof path === "string" ? path.split(/[\\/]/).at(-1) : name;

@@ -66,8 +66,8 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
     if (entry.marketplace !== undefined) {
       if (provider)
         throw new TypeError(
-          `${provider.className} and ${className} both handle tasks, but a host allows only one such class: set ` +
-            "`static options = { marketplace: false }` on the class that should not receive tasks",
+          `${provider.className} and ${className} both handle tasks, but a host allows only one such class. To ` +
+            "turn off tasks for one class, add `static options = { marketplace: false }` to that class",
         );
       provider = entry;
     }

@@ -15,9 +15,8 @@ export function hasFetchHook(agent: object): boolean {
   const Class = agent.constructor;
   if (!reported.has(Class))
     console.error(
-      `muster-agents: ${Class.name}.fetch() is not run for requests, because it does not look like an HTTP ` +
-        'handler. If the method should handle HTTP requests, name its first parameter "request" and do not ' +
-        "decorate the method with @callable().",
+      `muster-agents: ${Class.name}.fetch() is not run for requests. To handle HTTP requests, declare the ` +
+        "method as fetch(request), with that parameter name. The method must not have a @callable() decorator.",
     );
   reported.add(Class);
   return false;

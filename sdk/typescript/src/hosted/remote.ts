@@ -149,8 +149,8 @@ function namespaceOf<T>(given: Namespace<T> | string): Namespace<T> {
   if (given instanceof Namespace) return given;
   if (typeof given !== "string")
     throw new TypeError(
-      "The requested agent class is not in env. The `env` object contains only the classes that this host process " +
-        "runs. For a class on another host, pass its name as a string",
+      "The agent class passed to getAgentByName() is not in env. If the class runs on another host, pass its " +
+        'name as a string, as in getAgentByName("Room", "lobby")',
     );
   const questions = scopes.getStore()?.instance.services.questions ?? defaultQuestions;
   if (!questions) throw new Error("This process is not connected to Muster. Call host() first");

@@ -278,10 +278,7 @@ export abstract class Run {
   /** Output may depend on them, so if there is any, the run fails. The database must be closed. */
   protected discardUnsentChanges(): void {
     if (this.#database?.file.discardChanges() && this.#held.length > 0)
-      this.fail(
-        "The instance was reset before a write was committed. The write was discarded, together with the " +
-          "outgoing messages that were waiting for it.",
-      );
+      this.fail("The instance was reset, so its uncommitted storage writes and unsent messages were discarded.");
   }
 
   /** Stops at once, without the changes and the output that have not been sent. */

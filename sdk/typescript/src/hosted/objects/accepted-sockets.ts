@@ -53,7 +53,7 @@ export class AcceptedSockets {
   setAutoResponse(pair: WebSocketRequestResponsePair | undefined): void {
     if (pair && Math.max(pair.request.length, pair.response.length) > AUTO_RESPONSE_LENGTH_MAX)
       throw new RangeError(
-        "The request and the response that you pass to setWebSocketAutoResponse() can each have at most " +
+        "The request or response passed to setWebSocketAutoResponse() is too long. Each can have at most " +
           `${AUTO_RESPONSE_LENGTH_MAX} characters.`,
       );
     if (JSON.stringify(pair) === JSON.stringify(this.autoResponse)) return;

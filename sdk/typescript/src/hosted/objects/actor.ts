@@ -59,8 +59,8 @@ export class Actor {
     // What it wrote would be rolled back with somebody else's work.
     if (database.isInTransaction && !this.gate.admits(currentScope().section))
       throw new Error(
-        "The storage cannot be used while another request or event handler of this Durable Object has an open " +
-          "transaction. Wait for that transaction to finish.",
+        "This Durable Object's storage is locked, because another handler has an open transaction. Wait for " +
+          "that transaction to finish.",
       );
     return database;
   }

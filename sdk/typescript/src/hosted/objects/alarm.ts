@@ -58,8 +58,8 @@ export class Alarm {
   async fire({ entry, attempt, last, again }: Frame<"timer">): Promise<void> {
     if (entry.id !== ID)
       return this.#run.log(
-        `The timer for ${entry.call}() was skipped. The timer was set while this class extended \`Agent\` from ` +
-          "muster-agents. The class now runs as a Durable Object, which cannot run such timers.",
+        `The scheduled call to ${entry.call}() was skipped, because this class no longer extends \`Agent\` from ` +
+          "muster-agents. If you still need the call, schedule it again.",
       );
     // Muster deletes the timer when this event ends.
     if (this.#timerAt === entry.at) this.#timerAt = undefined;

@@ -40,8 +40,8 @@ export class DurableObjectNamespace {
   jurisdiction(name?: string): this {
     if (name)
       throw new Error(
-        "Muster does not support jurisdictions, because it keeps all data in one store. Remove the call to " +
-          "jurisdiction().",
+        "Muster does not support jurisdictions (storing data in a chosen region). Remove the jurisdiction() " +
+          "call or the `jurisdiction` option.",
       );
     return this;
   }

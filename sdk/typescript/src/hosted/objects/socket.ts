@@ -71,7 +71,8 @@ export class WebSocket extends EventTarget {
   /** The socket's events then go to its listeners, so its Durable Object stays in memory. */
   accept({ allowHalfOpen = false } = {}): void {
     const port = portOf(this);
-    if (port.saved.tags) throw new TypeError("Can't accept() WebSocket after enabling hibernation.");
+    if (port.saved.tags)
+      throw new TypeError("Can't accept() WebSocket after enabling hibernation with ctx.acceptWebSocket().");
     if (port.hasReceiver) return;
     const scope = currentScope();
     const signal = (scope.actor ?? scope.run)?.signal;

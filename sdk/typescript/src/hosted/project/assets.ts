@@ -63,7 +63,7 @@ export class Assets {
     this.#ignored.add(NEVER_SERVED);
     for (const name of ["_headers", "_redirects"])
       if (existsSync(path.join(folder, name)))
-        warn(`the file ${name} in the assets folder is not supported, so its rules are ignored`);
+        warn(`the file ${name} in the assets folder is not supported, so Muster ignores the file`);
   }
 
   /** Whether the request goes here, and not to the default export. */

@@ -117,15 +117,12 @@ export function reportMissing(config: Config): void {
   for (const name of config.secrets?.required ?? [])
     if (env[name] === undefined) warn(`the secret ${name} is not set: put it into .dev.vars or the environment`);
   if (config.migrations?.some((migration) => migration.transferred_classes))
-    warn(
-      "Muster ignores `transferred_classes` in the configuration and does not move any data: each class " +
-        "uses the data that is stored under its own name",
-    );
+    warn("Muster ignores `transferred_classes` in the configuration. No data is moved from one class to another");
   for (const [name, { renamed_to: to }] of Object.entries(config.exports ?? {}))
     if (to)
       warn(
-        `the class ${name} was renamed to ${to}, but its data is still stored under the old name: keep ` +
-          `${name} in "exports" in the configuration`,
+        `the class ${name} was renamed to ${to}: keep ${name} in "exports" in the configuration. Muster needs ` +
+          "that entry to find the existing data",
       );
   if (config.triggers?.crons?.length)
     warn("triggers.crons do not run on Muster: use an agent's schedule() or a Durable Object alarm");

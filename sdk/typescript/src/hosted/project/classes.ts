@@ -42,7 +42,8 @@ export function checkClasses(storedNames: Map<string, string>, classOf: (name: s
     const other = classes.find((each) => each.storedName === storedName && each.Class !== Class);
     if (other)
       throw new Error(
-        `two classes of the project, ${name} and ${other.name}, would both be stored as ${storedName}; rename the newer one`,
+        `the class names ${name} and ${other.name} conflict, because they would both be stored as ` +
+          `${storedName}; rename the newer class`,
       );
   }
 }
