@@ -33,8 +33,8 @@ export function addressOf(client: UserClient, chatId: string): ChatAddress & { d
   const [number, target, id] = chatId.split("/");
   if (number !== String(client.number) || !target || !id) {
     throw new InvalidRequest(
-      "The chat has an unexpected `id`. Call chatOptions() with the same client, and pass the returned `id` " +
-        "to useChat() unchanged.",
+      "The chat has an unexpected `id`. Pass useChat() the `id` and the `transport` from one chatOptions() " +
+        "call, and do not change the `id`.",
       "invalid_payload",
     );
   }

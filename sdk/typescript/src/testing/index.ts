@@ -89,8 +89,7 @@ function inOrder(answers: unknown[]): (question: Question) => unknown {
   return ({ prompt }) => {
     if (left.length === 0)
       throw new Error(
-        `the test has used all of its answers, so no answer is left for the question '${prompt}': add one to ` +
-          "`answers`",
+        `no answer is left for the question '${prompt}'. Add another answer to the test's \`answers\` option`,
       );
     return left.shift();
   };
@@ -319,8 +318,8 @@ export class TestServer {
     const expectedChanges = await this.#ledger.changesSince(initial);
     if ([...expectedChanges.values()].some(({ held }) => held > 0n))
       throw new Error(
-        "the baseline run, in which no crash was simulated, left money in escrow: " +
-          `${describeChanges(expectedChanges)}`,
+        `the task left money in escrow: ${describeChanges(expectedChanges)}. This happened before the test ` +
+          "simulated any crash",
       );
     for (let number = 1; ; number += 1) {
       await this.#ledger.undo(expectedChanges);

@@ -432,8 +432,8 @@ export class Attempt {
     // An exception in such a listener would end the process.
     this.failWith(
       new Fatal(
-        "a callback wrote output to the task's stream, but Muster cannot determine which step the output " +
-          "belongs to. In the step that registers the callback, wrap the callback with AsyncResource.bind()",
+        "a callback wrote output, but Muster cannot determine which step the output belongs to. To link the " +
+          "callback to a step, wrap the callback with Node's AsyncResource.bind() inside that step",
       ),
     );
     throw new Interrupted();

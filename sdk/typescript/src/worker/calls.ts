@@ -75,9 +75,8 @@ export function variantOf(recordedAs: string, { capability, agreement_id }: Task
 function checkInput(record: StepRecord | undefined, asked: string, name: string): void {
   if (record?.digest && record.digest !== asked)
     throw new ReplayDiverged(
-      `the call '${name}' differs from the call that an earlier attempt made with the same id. A replay ` +
-        "must use the same target and input. If they contain a changing value, such as a timestamp, compute " +
-        "that value in a step",
+      `the call '${name}' differs from the call that an earlier attempt made with the same id. A replay must ` +
+        "use the same target and input. Compute any changing value, such as a timestamp, in a step",
     );
 }
 
@@ -165,8 +164,8 @@ export function call(
   // Such a task has no attempts, and only a new attempt can take back what a lost child had written.
   if (stream && attempt.claim.attempt === undefined)
     throw new Fatal(
-      "a hosted agent cannot use `stream` in a task that was sent directly to an agent id. Remove the " +
-        "`stream` option from task.call(), or have the client submit the task to a capability instead",
+      "a hosted agent cannot use `stream` in a task that was sent directly to the agent. Remove the `stream` " +
+        "option from task.call(). That option works only in tasks that are submitted to a capability",
     );
   const { target, type, options, recordedAs } = addressed(callee, rest);
   const input = checkedJson("a call's input", given);

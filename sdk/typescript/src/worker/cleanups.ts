@@ -63,9 +63,9 @@ function warnIfWithdrawn(attempt: Attempt, capability: string, id: string): void
   const { key, parent } = attempt.scope();
   if (parent && attempt.replay.records.get(`${key}/step:withdraw ${capability}@${id}#1`))
     warn(
-      `task ${attempt.task.id}: the cleanup '${capability}' will not run, because an earlier run of this ` +
-        "step withdrew it. Calling defer() again does not restore a withdrawn cleanup. Call defer() and " +
-        "withdraw() outside the step, so that repeating the step does not affect the cleanup.",
+      `task ${attempt.task.id}: the cleanup '${capability}' will not run, because an earlier run of this step ` +
+        "withdrew it. A withdraw() call is permanent, even if the step runs again. Move the defer() and " +
+        "withdraw() calls out of the step.",
     );
 }
 

@@ -194,9 +194,8 @@ function diverged(name: string, what: string): ReplayDiverged {
 
 function repeated(name: string, what: string): ReplayDiverged {
   return new ReplayDiverged(
-    `'${name}' ${what} an operation that an earlier attempt already ran. The replay could not match the ` +
-      "operation to its record, because the arguments or the order of operations changed. If the arguments " +
-      "can change (a timestamp, for example), compute them in a step. If branches run in parallel, wrap " +
-      "each parallel branch in a step that has an id",
+    `'${name}' ${what} an operation that an earlier attempt already ran. In this replay, the operations have ` +
+      "different arguments or run in a different order. Compute any changing argument, such as a timestamp, " +
+      "in a step. If you use Promise.all(), wrap each parallel branch in a step that has an id",
   );
 }

@@ -121,10 +121,10 @@ export class ChildStream {
 
   #incomplete(why: string): Fatal {
     return new Fatal(
-      `the output of the child task ${this.#child} cannot be relayed, because its stream ${why}. To reuse ` +
-        "the child's result, remove `stream` from the call and retry this task. Alternatively, retry this " +
-        "task with the `from` option set to the step number of the call. That retry runs the child again, so " +
-        "you pay for the child again",
+      `the output of the child task ${this.#child} cannot be relayed to this task's stream, because the ` +
+        `child's stream ${why}. Remove the \`stream\` option from task.call(), and retry this task. If you need ` +
+        "that output, run the child again instead: retry with `from` set to the call's step number. You then pay " +
+        "for the child again",
     );
   }
 }

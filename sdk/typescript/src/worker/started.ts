@@ -78,7 +78,10 @@ export async function continueChildren(attempt: Attempt, requests: ChildRequest[
       const call = attempt.replay.records.get(callKey(request));
       const step = call ? ` of step ${call.number}` : "";
       attempt.failWith(
-        new Fatal(`this retry could not continue the background child task${step}: ${(error as Error).message}`),
+        new Fatal(
+          "retrying a task also retries the children that it created with task.start(). This retry could not " +
+            `continue the background child task${step}: ${(error as Error).message}`,
+        ),
       );
     }
     attempt.throwIfEnded();

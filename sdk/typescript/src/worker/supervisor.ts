@@ -82,8 +82,8 @@ async function outcomeOf(
     if ((parking || attempt.stopReason === "timed_out") && "output" in outcome)
       warn(
         `task ${task.id}: the handler continued after the task was parked or timed out, so its result is ` +
-          "ignored. Muster stops a handler by throwing an `Interrupted` error. Rethrow Interrupted if you catch " +
-          "it.",
+          "ignored. A catch block may have swallowed the `Interrupted` error that stops the handler. Rethrow " +
+          "Interrupted if you catch it.",
       );
     returned = outcome;
     attempt.isHandlerRunning = false;

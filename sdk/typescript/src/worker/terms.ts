@@ -50,8 +50,8 @@ export function withTerms(plain: Registration, options: CapabilityOptions): Regi
   const floor = options.floor === undefined ? undefined : toMicros(options.floor, "`floor`");
   if (floor !== undefined && (price === 0n || floor > price))
     throw new RangeError(
-      "`floor` requires a positive `price`, and must not be higher than `price`. The `floor` option is the " +
-        "lowest price that the worker accepts in a negotiation",
+      "`floor` is the lowest price that the worker accepts in a negotiation. Set `price` to a positive amount " +
+        "that is at least as high as `floor`",
     );
   if (price === 0n) return [options.handoffs ? { ...plain, terms: { handoffs: true } } : plain];
   const handler: Handler = (task) => {

@@ -52,7 +52,7 @@ export function refusalOf(error: Error, record: StepRecord | undefined): Error {
   if (!(error instanceof MusterError) || !record?.name) return error;
   const hint =
     error.code === "payload_too_large"
-      ? " The setting limits.step_result_bytes_max limits the size of a step result. Store large data as a file."
+      ? " Store large data as a file, or ask the operator to increase `limits.step_result_bytes_max`."
       : "";
   return new MusterError(`step '${record.name}' cannot be stored: ${error.message}${hint}`, error.code, {
     step: record.name,

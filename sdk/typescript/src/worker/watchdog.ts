@@ -96,7 +96,11 @@ export class Watchdog {
       this.renewKey(api);
     }, CHECK_MS / 2);
     this.#thread.on("error", (error) =>
-      console.warn("the watchdog thread failed, so a handler that blocks the event loop may lose its task:", error),
+      console.warn(
+        "the worker's watchdog thread failed. If a handler now blocks the event loop, Muster may assume that the " +
+          "worker has died. The thread's error was:",
+        error,
+      ),
     );
   }
 
