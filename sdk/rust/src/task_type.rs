@@ -145,8 +145,9 @@ pub(crate) fn as_scheduled_input(input: Value, is_typed: bool, has_options: bool
         return Ok(Value::String(input.to_string()));
     }
     if has_options && !input.is_string() && !is_text(&input) {
-        let message = "a schedule that runs in a conversation supports `options` only if its input is text. Pass \
-             a string as the input, use a `TaskType` as the target, or call without_conversation()";
+        let message = "this schedule cannot combine `options` with an input that is not text. Pass a string as \
+             the input. If the schedule's tasks do not need a conversation, you can call \
+             without_conversation() instead";
         return Err(Error::coded("invalid_payload", message));
     }
     Ok(input)

@@ -175,9 +175,9 @@ REFUSED = {
     "`conversation`": {"conversation": None},
     "`workspace`": {"workspace": Sandbox()},
     "`Browser`: its page is lost": {"capabilities": [Browser()]},
-    "`Audit`: it needs an `id`": {"capabilities": [Audit()]},
+    "`Audit`: this Pydantic AI capability needs an `id`": {"capabilities": [Audit()]},
     "'rewrite' takes a `ModelRequestContext`": {"capabilities": [Rewrite(id="rewrite")]},
-    "Remove the handler's token parameter": {
+    "takes a token parameter, which Muster does not support": {
         "capabilities": [HandleDeferredToolCalls(lambda ctx, requests, token: None)]
     },
 }

@@ -144,8 +144,8 @@ pub fn input_with(mut input: Value, files: &[File]) -> Result<Value> {
         return Ok(input);
     }
     if !(input.is_object() || input.is_null()) || input.get("files").is_some() {
-        let message = "cannot attach files to this input. The input must be a string or an object. An object must \
-             not have its own \"files\" key, because the library stores the attachments there";
+        let message = "cannot attach files to this input. Pass a string, or an object that does not already have \
+             a \"files\" key";
         return Err(Error::coded("invalid_payload", message));
     }
     input["files"] = json!(files);

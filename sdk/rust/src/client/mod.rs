@@ -168,8 +168,8 @@ impl Client {
         match self.api.post("/v1/tokens", &body).await {
             Err(error) if error.code() == Some("unauthorized") => {
                 let advice = "This key is not allowed to create end-user tokens. Use the key that `muster init` \
-                     creates. If you set up the app yourself, use the key of the agent that submits \
-                     tasks on behalf of the app's end users.";
+                     creates. If you set up the app yourself, use the key of the agent that submits the \
+                     app's tasks.";
                 Err(Error::coded("unauthorized", format!("{advice} The server responded: {error}")))
             }
             issued => Ok(text(&issued?["token"]).to_owned()),

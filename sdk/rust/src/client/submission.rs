@@ -166,8 +166,8 @@ impl Submission {
     fn into_body(self) -> Result<Value> {
         let agreement = self.fields["agreement_id"].as_str().unwrap_or_default();
         if self.deal.as_ref().is_some_and(|deal| !deal.eq_ignore_ascii_case(agreement)) {
-            let message = "the `agreement_id` option differs from the id in the deal that you passed as the \
-                 target. A deal already includes its agreement id, so omit `agreement_id`";
+            let message = "the `agreement_id` option differs from the id in the deal. Remove the option: you do \
+                 not need it when the target is a deal";
             return Err(Error::coded("invalid_payload", message).into_fatal());
         }
         let is_turn = self.conversation.is_some() || self.is_instruction;

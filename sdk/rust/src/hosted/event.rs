@@ -134,6 +134,6 @@ async fn report<A: Agent>(agent: &A, context: &Context<A>, error: &Error) {
         Ok(())
     });
     if let Err(panic) = reported.await {
-        context.log(format_args!("{error}. While handling that error, the agent's on_error {panic}"));
+        context.log(format_args!("{error}. While handling that error, the `on_error` method {panic}"));
     }
 }

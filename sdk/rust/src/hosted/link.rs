@@ -132,8 +132,7 @@ impl Link {
         let count = count.filter(|count| *count <= queue.written);
         let count = count.ok_or_else(|| {
             Error::new(
-                "protocol error: Muster's count of the messages received from this host does not match \
-                 the count that the host sent",
+                "protocol error: Muster and this host disagree about how many messages the host has sent",
             )
         })?;
         let bytes: usize = queue.frames.drain(..count).map(|frame| frame.len()).sum();

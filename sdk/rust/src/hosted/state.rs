@@ -113,7 +113,7 @@ fn encode<A: Agent>(state: &A::State, outlet: &Outlet) -> Result<Json> {
     // NaN, for one, is written as `null`. Once stored, it would keep the instance from ever starting again.
     json.read::<A::State>().map_err(|error| {
         Error::new(format_args!(
-            "the new state was not saved, because it cannot be deserialized from JSON again. Check for \
+            "the new state was not saved, because its JSON cannot be deserialized as `State`. Check for \
              values that JSON cannot represent, such as NaN: {error}"
         ))
     })?;

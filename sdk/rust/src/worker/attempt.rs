@@ -264,8 +264,8 @@ impl Attempt {
             // The result of a spawned task is easily ignored, and the answer would then silently lack this output.
             Err(error) if error.is_fatal() && PLACE.try_with(|_| ()).is_err() => {
                 Err(self.fail_with(Error::fatal(format!(
-                    "{error}. A spawned Tokio task or thread does not belong to the step that spawned it. \
-                 To write output from concurrent code inside a step, use join! or task.run_blocking()"
+                    "{error}. Code that you start with `tokio::spawn` or in a new thread runs outside the \
+                     current step. To write output as part of the step, use join! or task.run_blocking() instead"
                 ))))
             }
             written => written,
@@ -294,8 +294,8 @@ impl Attempt {
         let advice = "If you renamed a step, pass its old name in the step's `formerly` option. Without that \
              option, the renamed step runs again.";
         (self.log)(&format!(
-            "task {}: the replay did not reach the recorded operations '{}', which the handler ran in \
-             an earlier attempt. {advice}",
+            "task {}: the replay did not reach the recorded operations '{}'. An earlier attempt ran them, but \
+             this attempt skipped them. {advice}",
             self.id(),
             names.join("', '")
         ));

@@ -220,8 +220,8 @@ pub(super) fn is_over(status: Status) -> bool {
 pub(super) fn check_input(record: &Record, asked: &str, name: &str) -> Result {
     if record.digest.as_ref().is_some_and(|digest| digest != asked) {
         return Err(Error::diverged(format!(
-            "the call '{name}' differs from the call that an earlier attempt made with the same id. A \
-             replay must use the same target and input, so compute those values in a step"
+            "the call '{name}' differs from the call that an earlier attempt made with the same id. A replay \
+             must use the same target and input. Compute changing values, such as timestamps, in a step"
         )));
     }
     Ok(())

@@ -127,10 +127,10 @@ impl ChildParts {
 
     fn unreadable(&self, code: &'static str, why: &str) -> Result {
         let message = format!(
-            "the output of the child task {} cannot be copied to this task's stream, because the \
-             child's stream has {why}. To use the child's result without its output, remove the \
-             `stream` option from task.call() and retry this task. To run the child again (and pay \
-             again), retry this task with the `from` option set to the step number of that call",
+            "the output of the child task {} cannot be streamed, because the child's stream has {why}. To \
+             continue with only the child's result, remove the `stream` option from task.call() and retry this \
+             task. Alternatively, retry with `from` set to the call's step number. The child then runs again, \
+             and you pay again",
             self.child
         );
         Err(Error::coded(code, message))

@@ -110,14 +110,14 @@ def _refuse_unsupported(graph: Graph, input: Any, config: RunnableConfig, option
         )
     if options.get("steering"):
         raise Fatal(
-            "run() has no `steering` option for graphs. To receive steering messages, add the node "
-            "`muster_agents.langgraph.steering` before the node that calls the model. If you use "
-            "`create_agent`, pass `before_model(steering)` as middleware instead"
+            "run() has no `steering` option for graphs. To receive steering messages, add "
+            "`muster_agents.langgraph.steering` to your graph as a node that runs before the model. With "
+            "`create_agent`, pass `middleware=[before_model(steering)]` instead"
         )
     if names := [name for name in _TIME_TRAVEL if _configurable(graph, config).get(name)]:
         raise Fatal(
-            f"run() does not accept {names[0]}: to return to an earlier state, regenerate a turn or retry "
-            "a task"
+            f"run() does not accept {names[0]} in the config, because Muster manages the graph's checkpoints. To "
+            "return to an earlier state, regenerate a turn or retry a task"
         )
     if isinstance(input, Command) and input.resume is not None:
         raise Fatal(

@@ -134,7 +134,8 @@ class Invocation:
         if "run" in record and record.get("after") != self._run.memory.upto:
             raise ReplayDiverged(
                 "the graph cannot be replayed, because an earlier attempt started the graph from a different "
-                "state. If you have changed the graph's name or the `memory` option, undo the change"
+                "state. Muster finds the saved state by the graph's name or the `memory` option. If you changed "
+                "either one, undo the change"
             )
         self._has_replayed = True
         self._run.saver.load(record)
@@ -180,8 +181,8 @@ class Invocation:
                 state["corrected"] = json.dumps([recorded.output.parts, result])
                 raise RetryLater(
                     0,
-                    "the graph has discarded a reply that was already shown to clients, so the task "
-                    "restarts its output without that reply",
+                    "the graph has discarded a reply that clients have already received. The task restarts its "
+                    "stream to remove that reply",
                 )
         if started := [request for row in result.get("rows", ()) for request in row.pop("started", ())]:
             state["started"] = json.dumps(started)

@@ -153,9 +153,9 @@ class Recorder:
         if self.original_of(item.agent) is item.agent:
             # Its run is one step, so a replay could not continue it.
             raise self.steps.fatal(
-                f"the tool {item.name} needs approval, but Muster cannot pause the nested agent that calls the "
-                "tool. To allow approvals, remove these options from that agent's as_tool() call: on_stream, "
-                + ", ".join(STORE_OPTIONS)
+                f"the tool {item.name} needs approval, but Muster cannot pause the agent that calls it. That "
+                "agent runs through as_tool() with an option that prevents pausing. Remove these options from "
+                "as_tool(): on_stream, " + ", ".join(STORE_OPTIONS)
             )
         is_as_before = self.steps.began_in_checkpoint
         arguments = (item.arguments or "{}") if is_as_before else arguments_of(as_json(item.raw_item))

@@ -41,7 +41,8 @@ def refuse_options(options: Object, config: RunConfig, has_input: bool) -> None:
         if options.get(name) is not None and not has_input:
             raise Fatal(
                 f"the option `{name}` would send the conversation to the model twice, because Muster already "
-                "passes the history as input: use `auto_previous_response_id` instead"
+                "sends the history. Remove the option. To chain responses within one run, use "
+                "`auto_previous_response_id`"
             )
     if config.sandbox is not None:
         raise Fatal(
@@ -60,6 +61,7 @@ def refuse_agents(first: Agent[Any]) -> None:
         for tool in agent.tools:
             if isinstance(tool, ComputerTool) and not isinstance(tool.computer, Computer | AsyncComputer):
                 raise Fatal(
-                    f"the ComputerTool of {agent.name} would create a new computer in each replay: pass a "
-                    "Computer instance that keeps its state when the worker restarts"
+                    f"the ComputerTool of {agent.name} would create a new computer in each replay. Pass a "
+                    "Computer instance instead of a factory. The computer must keep its state when the worker "
+                    "restarts"
                 )

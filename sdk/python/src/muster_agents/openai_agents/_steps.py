@@ -132,8 +132,8 @@ class Steps:
             if not is_recordable([path, value]):
                 raise Fatal(
                     f"step {name!r} stored a value in the context's {_dotted(path)}, but the value cannot be "
-                    "serialized for a replay. Store serializable data instead. If a replay does not need the "
-                    "value, start the attribute's name with an underscore"
+                    "serialized for a replay. Store serializable data instead. To make Muster ignore the "
+                    "attribute, start its name with an underscore"
                 )
         return changes
 
@@ -143,8 +143,9 @@ class Steps:
                 apply(self._context, change)
             except (AttributeError, LookupError, TypeError, ValueError) as error:
                 message = (
-                    f"step {name!r} changed the context's {_dotted(change[1])}, which does not exist in "
-                    "this replay: create the context with the same structure in every attempt"
+                    f"step {name!r} changed the context's {_dotted(change[1])} in an earlier attempt. The replay "
+                    "cannot repeat the change, because the context no longer has that field. Create the context "
+                    "with the same structure in every attempt"
                 )
                 raise self.fatal(message) from error
 

@@ -84,8 +84,8 @@ async def run(
     """
     if "conversation" in options:
         raise Fatal(
-            "run() does not accept `conversation`, because Muster stores the messages: pass "
-            "`message_history` instead"
+            "run() does not accept `conversation`, because Muster stores the messages for you. Remove the "
+            "option. If you want to supply your own history, pass `message_history` instead"
         )
     if prompt is not None:
         options = {"message_history": None, **options, "user_prompt": prompt}

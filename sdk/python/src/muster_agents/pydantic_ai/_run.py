@@ -134,18 +134,14 @@ def _refusals(
         yield reason
     if isinstance(capability, HandleDeferredToolCalls) and capability._takes_token(capability.handler):
         yield (
-            "its handler takes a token parameter, which Pydantic AI provides for delivering tool results "
-            "later. Muster cannot replay such results. Remove the handler's token parameter, and wait with "
-            "`task.approve` or `task.ask` instead"
+            "the `handler` function takes a token parameter, which Muster does not support. Remove that "
+            "parameter. To wait for a person, call `task.approve` or `task.ask` instead"
         )
     if operations and not capability.id:
-        yield (
-            "it needs an `id`. Set an `id` on this Pydantic AI capability, so that Muster can record its "
-            "operations as named steps"
-        )
+        yield "this Pydantic AI capability needs an `id`. Set one, so that Muster can use it in step names"
     for name, operation in operations.items():
         if operation.model_request_hook:
             yield (
-                f"its durable operation {name!r} takes a `ModelRequestContext` argument, which Muster cannot "
+                f"the durable operation {name!r} takes a `ModelRequestContext` argument, which Muster cannot "
                 "record for a replay. Change the operation to take plain data"
             )

@@ -311,8 +311,8 @@ class TestServer:
                 changes := self._changes_since(ledger, run := self._controls.describe_run())
             ) != expected_changes:
                 raise AssertionError(
-                    f"{run}, money moved differently than in the run without a crash: the balance changes "
-                    f"{expected_changes} became {changes}"
+                    f"{run}, money moved differently than in the run without a crash. Expected balance changes: "
+                    f"{expected_changes}. Actual: {changes}"
                 )
             if not self._controls.crashed_at:
                 break
