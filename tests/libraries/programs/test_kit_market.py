@@ -56,7 +56,7 @@ def test_the_crash_test_finds_another_payment_and_money_in_escrow(muster):
     serve(muster, seller, greedy=lambda task: task.charge(task.attempt), slow=lambda task: task.sleep(600))
     serve(muster, start=lambda task: task.start(seller.id, capability="slow", price="2"))
     muster.fund(5)
-    with pytest.raises(AssertionError, match=r"after a crash .*seller \+1\) became .*seller \+2"):
+    with pytest.raises(AssertionError, match=r"after a crash .*seller \+1\)\. Actual: .*seller \+2"):
         muster.run_with_crashes(seller.id, capability="greedy", up_to="5")
     with pytest.raises(AssertionError, match="2 stayed in escrow"):
         muster.run_with_crashes("start")
