@@ -60,8 +60,8 @@ async def publish(attempt: Attempt, channel: str, given: Any) -> None:
             if error.code == "unauthorized":
                 advice = f"run `muster app bind APP {attempt.task['provider_agent_id']}`"
                 raise Unauthorized(
-                    "this agent cannot publish to a channel, because the agent is not bound to an app: "
-                    f"{advice}",
+                    "this agent cannot publish to a channel. Channels belong to apps, and the agent is "
+                    f"not linked to an app. To link the agent, {advice}",
                     error.code,
                 ) from error
             if error.code != "not_enabled":

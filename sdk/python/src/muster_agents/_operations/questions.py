@@ -34,8 +34,8 @@ async def whole_answer(
     ):
         if record and record.get("digest") != asked:
             raise ReplayDiverged(
-                f"the question {name!r} differs from the question that an earlier attempt asked with the same "
-                "id. A replay must ask exactly the same question, so compute the question's content in a step"
+                f"the question {name!r} has changed since an earlier attempt asked it. A replay must ask "
+                "exactly the same question. If the content can vary, compute it in a step"
             )
         if is_finished(record):
             await attempt.replay_output(scope, record)

@@ -74,7 +74,10 @@ async def continue_children_in(attempt: Attempt, scope: Scope) -> None:
             call = records.get(_call_key(request))
             step = f" of step {call['number']}" if call else ""
             attempt.fail_with(
-                Fatal(f"this retry could not continue the background child task{step}: {error}")
+                Fatal(
+                    "retrying a task also retries the children that it created with task.start(). This retry "
+                    f"could not continue the background child task{step}: {error}"
+                )
             )
         attempt.raise_if_ended()
 

@@ -14,9 +14,9 @@ async def write_from_any_thread(attempt: Attempt, part: WorkerPart) -> None:
     inner = max(running, key=lambda place: len(place.scope.path), default=None)
     if not inner or inner.scope.open or any(place.scope not in inner.scope.path for place in running):
         error = Fatal(
-            "a thread wrote to the task, but Muster cannot determine which step the output belongs to. "
-            "Start the thread inside its step with `Thread(target=contextvars.copy_context().run, "
-            "args=[function])`"
+            "a thread wrote output, but Muster cannot determine which step started the thread. Start the "
+            "thread inside its step, and pass on the step's context: "
+            "`Thread(target=contextvars.copy_context().run, args=[function])`"
         )
         # An exception would end only that thread, and the task would complete without its output.
         attempt.fail_with(error)

@@ -14,8 +14,9 @@ def language_error(records: Iterable[Record]) -> ReplayDiverged | None:
     for record in records:
         if (language := state_of(record).get("language", LANGUAGE)) != LANGUAGE:
             return ReplayDiverged(
-                f"this task's steps were recorded in another language ({language}), so the {LANGUAGE} library "
-                f"cannot replay them. Retry the task with a {language} worker. To stop the {LANGUAGE} handler "
-                "from claiming such tasks, give that handler a new `version`"
+                f"this task's steps were recorded in another language ({language}), so the {LANGUAGE} "
+                f"library cannot replay them. Retry the task with a {language} worker. To keep each "
+                f"language's tasks on its own workers, give the {LANGUAGE} handler a different `version` "
+                f"from the {language} handler"
             )
     return None

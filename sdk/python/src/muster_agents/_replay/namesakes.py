@@ -185,8 +185,7 @@ def _diverged(name: str, what: str) -> ReplayDiverged:
 
 def _repeated(name: str, what: str) -> ReplayDiverged:
     return ReplayDiverged(
-        f"{name!r} {what} an operation of an earlier attempt, such as a charge or a message. The replay could "
-        "not match the call to its record, because the arguments or the order of operations changed. If the "
-        "arguments can vary, compute them in a step. If the calls run in parallel, wrap each parallel branch "
-        "in a step that has an id"
+        f"the call {name!r} {what} an operation of an earlier attempt. This replay made its calls with "
+        "different arguments or in a different order. If the arguments can vary, compute them in a step. "
+        "If the calls run in parallel, put each call in its own step with a unique `id`"
     )

@@ -139,9 +139,9 @@ class ChildStream:
 
     def _error(self, what: str, code: str) -> MusterError:
         return MusterError(
-            f"the output of the child task {self._child} cannot be relayed to this task's stream, because the "
-            f"child's stream {what}. To reuse the child's result without its output, remove `stream` from the "
-            "call and retry this task. To run the child again (and pay again), retry this task with "
-            "`from_step` set to the step number of the call",
+            f"the stream of the child task {self._child} {what}, so it cannot be relayed to this task's "
+            "readers. To use only the child's result, remove `stream` from task.call() and retry this "
+            "task. To run the child again (and pay again), retry with `from_step` set to that call's step "
+            "number",
             code,
         )

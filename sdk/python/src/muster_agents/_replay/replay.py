@@ -244,8 +244,8 @@ class Replay:
                 append(scope.final, part)
         elif scope.open:
             raise Fatal(
-                "the handler wrote output outside a step while parallel branches were running, so a "
-                "replay could not reproduce the order: move the write into a step"
+                "the handler wrote output outside a step while parallel branches were running. A replay "
+                "cannot reproduce the order of that output. Move the write into a step"
             )
         elif self.may_send(scope):
             self._writer = scope

@@ -80,8 +80,8 @@ class _Writer:
             return self._tag(type(value).__name__, dict(value), depth)
         if is_exact and type(value) is not dict and type(value) in self._declared.classes.values():
             raise TypeError(
-                f"a replay would restore this {type(value).__name__} as a plain dict, so return a dict "
-                "instead"
+                f"{type(value).__name__} is a subclass of dict, which a replay cannot restore. Return a "
+                "plain dict instead"
             )
         if all(type(key) is str for key in value):
             names = list(value)
@@ -219,8 +219,8 @@ def _read_instance(tag: str, cls: Any, form: Any) -> Any:
     if tag == "namedtuple" and hasattr(cls, "_fields") and issubclass(cls, tuple):
         return cls(*form)
     raise TypeError(
-        f"the definition of {cls.__name__} has changed since the result was recorded. It is no longer the same "
-        f"kind of class (recorded kind: '{tag}'). Restore the earlier definition"
+        f"{cls.__name__} is no longer the kind of class ({tag}) that it was when the result was recorded. "
+        f"Restore the earlier definition of {cls.__name__}"
     )
 
 

@@ -57,8 +57,8 @@ def name_of(data: FileData, given: str | None) -> str:
         return given
     if isinstance(data, str):
         raise TypeError(
-            "the file needs a name. When you upload a string, the string is the content of the file, not a "
-            "path. Pass `name`, or pass a `Path` to upload a file from disk"
+            "the file needs a name. To upload this string as the file's content, pass `name`. To upload a "
+            "file from disk, pass a `Path` instead of a string"
         )
     path = data if isinstance(data, os.PathLike) else getattr(data, "name", None)
     return os.path.basename(path) if isinstance(path, str | os.PathLike) else "file"

@@ -26,8 +26,8 @@ def as_scheduled_input(input: Any, *, is_typed: bool, has_options: bool) -> Any:
         return json.dumps(input, ensure_ascii=False)
     if has_options and not (isinstance(input, str) or _is_text(input)):
         message = (
-            "a schedule that posts to a conversation accepts `options` only if its input is text or has a "
-            "declared type. Pass a string as the input, use a TaskType as the target, or set conversation=None"
+            "this schedule posts to a conversation, so `options` requires a text input. Pass a string as "
+            "the input, or remove `options`"
         )
         raise InvalidRequest(message, "invalid_payload")
     return input

@@ -31,9 +31,9 @@ def declared_type(capability: str, handler: Callable[..., Any]) -> TaskType | No
     if outer is None:
         if inner and _may_be_passed_on(handler, inner):
             log.warning(
-                "The handler of %r will be called without its input, because a decorator with *args hides the "
-                "handler's parameters. To receive the input in the parameter %r, pass a TaskType to "
-                "worker.task.",
+                "The handler of %r will be called without its input. A decorator that takes *args hides "
+                "the handler's parameter %r from the library. To declare the input explicitly, "
+                "pass a TaskType to worker.task.",
                 capability,
                 inner.name,
             )

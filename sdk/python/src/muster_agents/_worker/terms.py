@@ -20,8 +20,8 @@ def checked_prices(price: Amount | None, floor: Amount | None) -> tuple[int, int
     least = None if floor is None else micros_of(floor, "floor", ValueError)
     if least is not None and (not asked or least > asked):
         raise ValueError(
-            "`floor` requires a positive `price`, and must not be higher than that price (`floor` is the "
-            "lowest price that the worker accepts in a negotiation)"
+            "`floor` requires a positive `price`. Set `price` to the asking price, and `floor` to the "
+            "lowest price that you accept. `floor` must not be higher than `price`"
         )
     return asked, least
 
@@ -38,9 +38,9 @@ def requiring_price(handler: Handler, price: int) -> Handler:
         is_paid = held >= price or (is_held and has_begun) or attempt.task.get("agreement_id")
         if not (is_paid or attempt.is_for_own_agent or attempt.is_check):
             raise Fatal(
-                f"the price of {attempt.task['capability']!r} is {format_amount(price)}, but this task "
-                f"has {format_amount(held)} in escrow: submit the task with that price, or negotiate a "
-                "deal"
+                f"the price of {attempt.task['capability']!r} is {format_amount(price)}, but this task has "
+                f"{format_amount(held)} in escrow: submit the task with a price of {format_amount(price)}, "
+                "or negotiate a deal"
             )
         return await run_handler(handler, attempt)
 

@@ -264,8 +264,8 @@ class Worker:
             raise TypeError('the first argument must be the message type, as in @worker.on("note")')
         if type.startswith("offer:"):
             raise ValueError(
-                'message types that begin with "offer:" are reserved: use worker.on("offer"), or set '
-                "`floor` in worker.task"
+                'message types that begin with "offer:" are reserved for negotiations. To handle offers, '
+                'use worker.on("offer")'
             )
         name, limits = f"on:{type}", _checked_limits(slots, version, continues, timeout)
         if name in self._handlers:
