@@ -322,7 +322,7 @@ test("a summary can have a model of its own, and is refused without a memory, wi
   for (const [options, message] of [
     [{ summary: true, memory: null }, /requires a memory/],
     [{ summary: { keepTurns: 13 } }, /keepTurns <= afterTurns/],
-    [{ summary: true, prepareStep: () => ({}) }, /needs an explicit model for summaries/],
+    [{ summary: true, prepareStep: () => ({}) }, /which model should write summaries/],
   ])
     assert.match((await oneTurn({ turn: (world) => world.run(plainly(world), options) })).failure.message, message);
 });

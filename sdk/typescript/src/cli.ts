@@ -79,13 +79,13 @@ async function startProject(options: Options, loneFile?: string): Promise<Starte
   const file = options.config ?? findConfig();
   if (file && loneFile)
     throw new Error(
-      `${loneFile} needs Cloudflare's own classes, so it must run as part of its Cloudflare project. Run ` +
-        `muster-agents without a file argument to load the project from ${file}`,
+      `${loneFile} must run as part of its Cloudflare project. Run muster-agents without a file argument to ` +
+        `load the project from ${file}`,
     );
   if (options.as)
     throw new Error(
-      "--as applies only to classes that extend the `Agent` class of muster-agents. In a Cloudflare " +
-        "project, remove --as and set the class names in the bindings of your Wrangler configuration",
+      "--as does not apply to a Cloudflare project. Remove --as, and set the class names in the bindings of " +
+        "your Wrangler configuration",
     );
   const { bindings, prefix } = options;
   const environment = (options.env ?? process.env.CLOUDFLARE_ENV) || undefined;
@@ -105,9 +105,8 @@ async function startFile(options: Options, file: string): Promise<Started> {
   if (!exported) {
     if (!options.config)
       console.error(
-        `muster-agents: ${file} uses Cloudflare's own classes, so it runs as a Cloudflare ` +
-          "project: Muster emulates the Cloudflare Workers runtime, with this file as the entry point. " +
-          "This is a notice, not an error",
+        `muster-agents: ${file} uses Cloudflare's APIs, so it runs as a Cloudflare project. Muster emulates the ` +
+          "Cloudflare Workers runtime. No action is needed",
       );
     return startProject(options, file);
   }

@@ -110,8 +110,8 @@ async fn publish(task: &Task, channel: &str, data: Value) -> Result {
     match published {
         Err(error) if error.code() == Some("unauthorized") => {
             let advice = format!(
-                "An agent can publish to an app's realtime channels only if it is bound (linked) to \
-                 that app. Bind this agent to an app with `muster app bind APP {}`.",
+                "To publish to an app's realtime channels, this agent must be bound to that app. Bind \
+                 this agent to an app with `muster app bind APP {}`.",
                 task.0.agent.id
             );
             Err(Error::coded("unauthorized", format!("{advice} The server responded: {error}")))

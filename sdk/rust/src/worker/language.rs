@@ -15,7 +15,7 @@ pub fn check_language(page: &Value) -> Result {
     let Some(language) = languages.find(|language| *language != LANGUAGE) else { return Ok(()) };
     Err(Error::diverged(format!(
         "this task's steps were recorded in another language ({language}), so the {LANGUAGE} library \
-         cannot replay them. Retry the task with a {language} worker. To stop the {LANGUAGE} handler \
-         from claiming such tasks, give that handler a new version"
+         cannot replay them. Retry the task with a {language} worker. Also give the {LANGUAGE} handler a \
+         new version, so that it does not claim tasks that the {language} handler started"
     )))
 }

@@ -152,8 +152,8 @@ impl Mapping {
     fn swapped(&self) -> Error {
         let label = &self.label;
         Error::diverged(format!(
-            "the map() calls to {label} started in a different order than in an earlier attempt. The \
-             replay cannot match the calls to their recorded results, so give each call an id"
+            "the map() calls to {label} started in a different order than in an earlier attempt. To let a \
+             replay tell the calls apart, give each call an id"
         ))
     }
 

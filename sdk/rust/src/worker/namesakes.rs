@@ -97,9 +97,8 @@ impl Namesakes {
         }
         if self.overruled.contains(digest) {
             return Err(Error::diverged(format!(
-                "the steps named '{name}' started in a different order than in an earlier attempt. The \
-                 replay cannot match them to their recorded results, so wrap each of them in an outer \
-                 step that has a unique id"
+                "the steps named '{name}' started in a different order than in an earlier attempt. To let \
+                 a replay tell these steps apart, wrap each of them in an outer step that has a unique id"
             )));
         }
         if let Some(number) = self.first_untaken(digest) {
@@ -176,10 +175,9 @@ impl Namesakes {
 
 fn repeated(name: &str, what: &str) -> Error {
     Error::diverged(format!(
-        "'{name}' {what} an operation that an earlier attempt already performed. The replay did not \
-         recognise the operation, because its arguments or the order of the calls changed. If an \
-         argument can change, such as a timestamp, compute it in a step. If calls run in parallel, wrap \
-         each parallel branch in a step that has an id"
+        "'{name}' {what} an operation that an earlier attempt already performed. The arguments or the \
+         order of the calls changed between attempts. Compute changing arguments, such as timestamps, in \
+         a step. If calls run in parallel, wrap each parallel branch in a step that has an id"
     ))
 }
 

@@ -106,9 +106,8 @@ impl Operation {
             .flatten()
         {
             (attempt.log)(&format!(
-                "task {}: step '{name}' wrote too much output to store when it first ran. This retry \
-                 reuses the step's return value, but the step's output will be missing from the retry's \
-                 stream",
+                "task {}: this retry's stream will not include the output of step '{name}', which was too \
+                 large to store. The step's return value is not affected",
                 attempt.id()
             ));
         }

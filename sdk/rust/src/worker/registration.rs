@@ -37,8 +37,7 @@ pub fn expand(entry: &Entry) -> Result<Vec<Entry>> {
     let (name, options, own) = entry.clone();
     if options.sticky > Some(STICKY_MAX) {
         return Err(invalid(format!(
-            "The sticky wait of '{name}' must be at most an hour. Pass a shorter time to sticky_for(), \
-             which sets how long a task waits for its previous worker."
+            "The sticky wait of '{name}' must be at most an hour. Pass a shorter time to sticky_for()."
         )));
     }
     let parse = |what, amount: &Option<String>| {
@@ -81,8 +80,8 @@ async fn run_if_paid(task: Task, price: Amount, handler: Handler) -> Result<Valu
     {
         let capability = text(&view["capability"]);
         return Err(Error::fatal(format!(
-            "the price of '{capability}' is {price}, but this task has {held} in escrow: submit the \
-             task with that price, or negotiate a deal"
+            "the price of '{capability}' is {price}, but this task has {held} in escrow: submit the task \
+             with a price of {price}, or negotiate a deal"
         )));
     }
     handler(task).await

@@ -64,7 +64,8 @@ pub async fn continue_children_in(attempt: &Attempt, key: &str) -> Result {
             attempt.check_running()?;
             let step = call_number(attempt, &request).map(|number| format!(" of step {number}"));
             let message = format!(
-                "this retry could not continue the background child task{}: {error}",
+                "retrying a task also retries the unfinished children that it created with task.start(). \
+                 Muster could not continue the background child task{}: {error}",
                 step.unwrap_or_default()
             );
             return Err(attempt.fail_with(Error::fatal(message)));

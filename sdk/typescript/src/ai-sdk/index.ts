@@ -124,8 +124,8 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
     // These hooks may choose a tenant's model, key or region, and the summary's request does not pass through them.
     if (!shortening.model && (ofAgent.prepareCall || ofAgent.prepareStep))
       throw new Fatal(
-        "this agent has a `prepareCall` or `prepareStep` hook, which may change the model. Summaries do not " +
-          "run those hooks, so the agent needs an explicit model for summaries: pass summary: { model }",
+        "Muster cannot tell which model should write summaries, because this agent has a `prepareCall` or " +
+          "`prepareStep` hook. To choose the model, pass summary: { model }",
       );
     await summarise(said, shortening, (older) => writeSummary(own, identity, shortening, ofAgent, older));
   }

@@ -27,12 +27,8 @@ const REFUSED = {
     "the messages that this option adds would be missing from a replay. Use the `steering` option instead",
   experimental_toolCallers: "the tools would run outside steps, so a replay would repeat them",
   streamRetries: "use `maxRetries` instead, which also retries errors within a stream",
-  "timeout.chunkMs":
-    "Muster passes each model response to the AI SDK only after the response is complete, so a timeout " +
-    "for single chunks cannot work. Use `timeout.stepMs` instead",
-  "timeout.firstChunkMs":
-    "Muster passes each model response to the AI SDK only after the response is complete, so a timeout " +
-    "for single chunks cannot work. Use `timeout.stepMs` instead",
+  "timeout.chunkMs": "use `timeout.stepMs` instead, which limits the time for the whole response",
+  "timeout.firstChunkMs": "use `timeout.stepMs` instead, which limits the time for the whole response",
   "include.requestBody": "Muster does not record request bodies",
 };
 
@@ -61,8 +57,8 @@ export function starterOf(
 
   if (!(agent instanceof ai.ToolLoopAgent) || agent.stream !== ai.ToolLoopAgent.prototype.stream)
     throw new Fatal(
-      "run() needs either streamText settings or a ToolLoopAgent that does not override stream(). " +
-        "This error also occurs if the agent comes from a second copy of the package 'ai': check with `npm ls ai`",
+      "run() needs either streamText settings or a ToolLoopAgent that does not override stream(). If you did " +
+        "pass such an agent, the package 'ai' may be installed twice. Check with `npm ls ai`",
     );
   const { prepareCall, ...own } = agent.settings as unknown as AgentSettings;
   const copy = new ai.ToolLoopAgent({

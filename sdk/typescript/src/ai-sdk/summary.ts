@@ -35,9 +35,8 @@ export function checkedSummary(given: SummaryOptions | true, hasMemory: boolean)
   // Without a memory, each turn would pay for a summary of the whole conversation.
   if (!hasMemory)
     throw new Fatal(
-      "`summary` requires a memory (the messages that run() stores between turns), but this run has no " +
-        "memory. To enable the memory, call run() outside a step and remove any `memory: null` option. If you " +
-        'pass `prompt` or `messages`, you must also name the memory, as in `memory: "chat"`',
+      "`summary` requires a memory, which stores messages between turns. Pass a memory name to run(), as in " +
+        '`memory: "chat"`. Make sure that you call run() outside a step',
     );
   const options = given === true ? {} : given;
   warnOfUnknown("a summary", options, ["afterTurns", "keepTurns", "model", "prompt"]);

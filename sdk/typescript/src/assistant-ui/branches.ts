@@ -66,8 +66,8 @@ export class Branches {
     const task = answer.map(({ id }) => TASK_ID.exec(id)?.[0]).find(Boolean);
     if (task) return task;
     throw new InvalidRequest(
-      "This branch of the conversation cannot be continued, because Muster cannot identify the task that wrote " +
-        "the last answer. Regenerate that answer first.",
+      "This branch of the conversation cannot be continued, because its last answer has no task id. Regenerate " +
+        "that answer to give it one.",
       "unknown_branch",
     );
   }

@@ -81,8 +81,8 @@ export function judge(attempt: CheckAttempt, streamed: Part[]): Finding {
   const outer = hiding?.path[1];
   if (!outer) return OK;
   const problem =
-    `Not checked past the ${named(outer.operation.kind, outer.label)}. That operation would have to run again, and ` +
-    "the check only replays recorded results.";
+    `Not checked past the ${named(outer.operation.kind, outer.label)}. That operation would have to run again, ` +
+    "but the check only replays recorded results.";
   return finding("unchecked", "unfinished_step", outer.label, problem, BY_HAND);
 }
 

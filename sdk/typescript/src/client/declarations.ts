@@ -43,9 +43,8 @@ export async function declare<View>(
     if (!stored || lost.some((names) => (valueAt(stored, names) ?? null) !== null))
       throw new InvalidRequest(problem, "invalid_payload");
     warnings.push(
-      `${problem}. This call ignored the invalid field, because the stored rule or schedule does not have ` +
-        "that field either. Correct or remove the field, because the same call would fail if the rule or " +
-        "schedule did not exist yet.",
+      `${problem}. This call ignored the invalid field. Correct or remove the field: it would be rejected in a ` +
+        "new rule or schedule.",
     );
   }
   const declared = await api.request<View & { name: string; warnings?: string[] }>("PUT", path, request);

@@ -70,7 +70,7 @@ export function inputWith(input: unknown, files: readonly Attachment[]): Fields 
   const given = input ?? {};
   if (!isFields(given) || given.files !== undefined)
     throw new InvalidRequest(
-      'to attach files, the input must be a string, or an object that has no "files" key',
+      'cannot attach files to this input. Pass a string, or an object that does not already have a "files" key',
       "invalid_payload",
     );
   return { ...given, files };

@@ -47,9 +47,8 @@ export function asScheduledInput(input: unknown, isTyped: boolean, hasOptions: b
   if (isTyped && isDocument && (hasOptions || isMessage(sent) || isText(sent))) return JSON.stringify(input);
   if (hasOptions && typeof input !== "string" && !isText(sent)) {
     const message =
-      "this schedule posts to a conversation, so it accepts `options` only if its input is text. Pass a " +
-      "string as the input, or use a `TaskType` as the target. To run the schedule without a conversation, " +
-      "set `conversation: null`";
+      "this schedule cannot combine `options` with an input that is not text. Pass a string as the input. If " +
+      "the schedule's tasks do not need a conversation, you can set `conversation: null` instead";
     throw new InvalidRequest(message, "invalid_payload");
   }
   return input;

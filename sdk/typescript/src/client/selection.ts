@@ -81,8 +81,8 @@ export function fieldsOf(filter: object, names: Record<string, string> = FIELDS)
     // Left out in silence, either would select more tasks than were meant.
     if (!Object.hasOwn(names, name) || value === undefined || value === null)
       throw new TypeError(
-        `${name}: ${JSON.stringify(value)} is not a valid task filter: check the name, and omit filters whose ` +
-          "value is null or undefined",
+        `${name}: ${JSON.stringify(value)} is not a valid task filter. Check the filter's name. The value must ` +
+          "not be null or undefined",
       );
     const field = names[name];
     if (value instanceof Date) return [field, value.toISOString()];
