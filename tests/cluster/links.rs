@@ -200,8 +200,8 @@ fn of_two_processes_with_one_name_the_older_is_kept_out() {
     assert_eq!(a.wait_for("down", "b"), first);
     assert_ne!(a.wait_for("up", "b"), first);
     new.wait_for("up", "a");
-    until("the older hears why", || old.log().contains("the same name has a later start time"));
-    until("and a says it", || a.log().contains("the same name has a later start time"));
+    until("the older hears why", || old.log().contains("a newer node has the same name"));
+    until("and a says it", || a.log().contains("a newer node has the same name"));
     old.advance_until_down("a");
     assert!(!a.comes("down", Duration::from_secs(2)), "the newer one stays");
     // And nobody links to a process of its own name.

@@ -31,7 +31,7 @@ describe("muster dev", () => {
     await writeFile(file, own, "latin1");
     let node = await dev(project, "--set", "stream.retention_ms=30");
     await node.says(/stream\.retention_ms is 30/);
-    assert.match(node.out, /MUSTER_KEY: new; this node rejected the old key/);
+    assert.match(node.out, /MUSTER_KEY: a new key was created, because this node rejected the old key/);
     const written = await readFile(file, "latin1");
     const replaced = `# export MUSTER_KEY=ap_of_production\r\nexport MUSTER_KEY=${project.env["export MUSTER_KEY"]}`;
     assert.ok(written.startsWith(`${own.replace(/export.*production/, replaced)}\r\nMUSTER_URL=`), written);

@@ -46,7 +46,7 @@ test("a page is not offered a question for staff, and cannot answer it at any en
     () => page.rpc("SendMessage", { message }),
     () => call(page, { task_id: task.id, text: "yes" }),
   ]) {
-    assert.match(JSON.stringify(await answer()), /cannot answer it with this credential/);
+    assert.match(JSON.stringify(await answer()), /this credential cannot answer/);
   }
   assert.equal((await fleet.show(task)).questions.length, 1);
   await fleet.ask(fleet.client, `POST /${task.id}/answers`, { answers: [{ question: "ok", value: true }] });

@@ -46,5 +46,5 @@ test("a hosted agent negotiates, hires, messages and charges, and says when it c
   for await (const piece of task.textStream()) text += piece;
   assert.deepEqual([text, notes], ["tides", ["thanks"]]);
   assert.deepEqual([await muster.balance(), await muster.balance(writer)], ["7.75", "3"]);
-  await assert.rejects((await submit("stream")).result(), /cannot use `stream` in a task that was sent directly/);
+  await assert.rejects((await submit("stream")).result(), /sent directly to the agent, so remove `stream`/);
 });

@@ -164,7 +164,10 @@ describe("tags", () => {
     const [, link] = /href="\/console\/(bulk\?[^"]*)"/.exec(await page("failures"));
     const fields = new URLSearchParams(link.replaceAll("&amp;", "&").slice(5));
     assert.match(await page(`bulk?${fields}`), /matches 2 tasks to retry/);
-    assert.match(await page("bulk?action=cancel&status=held&tags=org%3Da"), /could affect more tasks than you saw/);
+    assert.match(
+      await page("bulk?action=cancel&status=held&tags=org%3Da"),
+      /could affect more tasks than the list showed/,
+    );
     assert.match(await (await submit(server, "bulk", fields, headers)).text(), /Tasks processed: 2\. No tasks remain/);
     assert.deepEqual(await list(server, fleet.owner, "failures"), []);
   });

@@ -78,7 +78,7 @@ impl Requests {
         for request in self.pending.lock().values_mut().filter(|request| request.class == class) {
             request.push(Part::Failed(
                 Failure::NotRun,
-                "the request failed, because the hosted agent's class has a new owner, or was deleted".into(),
+                "the request failed, because the hosted agent's class was deleted or transferred to another user".into(),
             ));
         }
     }

@@ -84,7 +84,7 @@ impl Tunnels {
         match frame {
             TunnelFrame::Open { key, id } => {
                 if open.contains_key(&number) {
-                    return Err("the `tunnel_open` frame reuses the number of an open connection");
+                    return Err("the `tunnel_open` frame uses a connection number that is already in use");
                 }
                 if !classes.iter().any(|class| class.class == key.class) {
                     return Err("the `tunnel_open` frame specifies a class that this host does not serve");

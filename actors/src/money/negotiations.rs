@@ -52,8 +52,8 @@ pub fn discovery_topic(agent: AgentId) -> String {
 
 fn price_is_fixed(price: Amount) -> Refusal {
     let message = format!(
-        "the task's price of {price} went into escrow and cannot change. To negotiate a price for a new \
-         task, omit `task_id`"
+        "the task's price of {price} cannot change, because the money is already in escrow. To negotiate a \
+         price for a new task, omit `task_id`"
     );
     Refusal::saying(ErrorCode::AmountMismatch, message).with("expected", &price)
 }
@@ -315,7 +315,7 @@ impl Negotiations {
             Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "session_id",
-                "must be a different id. Generate a new UUID for this negotiation",
+                "cannot have this value. Generate a new UUID for this negotiation",
             ))
         } else {
             Err(refusal)

@@ -103,7 +103,7 @@ impl Apps {
         let agents = match self.context.store.app_agents(app.id).await {
             Ok(agents) => agents,
             Err(error) => {
-                return tracing::warn!(%error, "cannot read from the store which agents belong to an app");
+                return tracing::warn!(%error, "cannot load an app's list of agents from the store");
             }
         };
         let is_false = |peer: &Arc<Peer>| match peer.agent() {

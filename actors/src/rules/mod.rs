@@ -46,7 +46,7 @@ impl Rules {
                 return Err(Refusal::field(
                     ErrorCode::InvalidPayload,
                     "value",
-                    "is allowed only for a rule that sets `per`. Omit `value` for this rule",
+                    "must be omitted, because this rule has no `per` field",
                 ));
             }
             (per, value) => per.as_ref().zip(value).map(|(per, value)| comparable(per, value).into_owned()),

@@ -212,7 +212,7 @@ impl Registry {
                     let _stream_gone = handle.inbox.push_always(Command::Stalled(Some(since)));
                 }
                 Ok(None) => {}
-                Err(error) => tracing::warn!(%error, "cannot read whether a task is stalled"),
+                Err(error) => tracing::warn!(%error, "cannot check whether a task is stalled"),
             }
         });
     }

@@ -63,8 +63,8 @@ impl Admission {
 
     pub(crate) fn require_capabilities(&self, provider: &Agent, capability: &str) -> Result<(), Refusal> {
         if provider.handlers.has_trigger(capability) {
-            let message = "is reserved for a handler of messages, offers or votes. Only the server can \
-                create tasks for that handler. Choose another capability";
+            let message = "is a name that Muster reserves for delivering messages, offers or votes. Choose another \
+             capability";
             return Err(Refusal::field(ErrorCode::InvalidPayload, "capability", message));
         }
         if !self.settings.verify_capabilities {

@@ -123,7 +123,7 @@ impl Announcer {
             Some(hiring) => match self.context.store.hiring(hiring).await {
                 Ok(hiring) => Some(hiring),
                 Err(error) => {
-                    tracing::error!(%error, "a task ended, but its hiring record cannot be loaded from the store");
+                    tracing::error!(%error, "a task ended, but the node cannot load the request that hired the task's provider");
                     None
                 }
             },
@@ -136,7 +136,7 @@ impl Announcer {
             match self.context.store.agent(task.provider).await {
                 Ok(agent) => self.notices.reputation_changed(&Arc::new(agent)),
                 Err(error) => {
-                    tracing::error!(%error, "cannot load a task's provider, so its new reputation was not announced")
+                    tracing::error!(%error, "cannot load a task's provider, so the provider's new reputation was not announced")
                 }
             }
         }

@@ -38,8 +38,8 @@ pub(super) fn child_key(parent: TaskId, key: &str) -> RequestHash {
 
 fn not_continued(child: TaskId, why: &str) -> Refusal {
     let message = format!(
-        "the child task {child} {why}, which may have undone its earlier work. The child must therefore \
-         start over. Retry the parent with `from` set to the step that created the child"
+        "the child task {child} {why}. The child must start over, because earlier steps may have been \
+         undone. Retry the parent with `from` set to the step that created the child"
     );
     Refusal::saying(ErrorCode::TaskNotActive, message)
 }

@@ -29,8 +29,8 @@ impl EnvFile {
         if fs::metadata(ENV_FILE).is_ok_and(|metadata| metadata.is_dir()) {
             return Err(named(io::Error::other(
                 "is a folder, but Muster needs to save its keys in a file with that name. Rename the \
-                 folder. If it is a Python virtual environment, renaming will break it, so create a new one \
-                 with `python -m venv .venv`.",
+                 folder. If the folder is a Python virtual environment, recreate the environment with \
+                 `python -m venv .venv`.",
             )));
         }
         // Reading a named pipe could wait for ever.

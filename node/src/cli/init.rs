@@ -53,7 +53,8 @@ impl SavedKey {
             Self::Usable => "kept",
             Self::Missing => "new",
             Self::Refused => {
-                "new; this node rejected the old key. The old key is now commented out in ./.env"
+                "a new key was created, because this node rejected the old key. The old key is now \
+                 commented out in ./.env"
             }
             Self::OfAnotherUser => {
                 "new; the old key does not belong to this user. The old key is now commented out in ./.env"

@@ -71,9 +71,8 @@ pub async fn page(app: &App, who: &Administrator, uri: &Uri) -> Result<Value, Re
     let has_lost_status =
         form.field("status").is_some_and(|status| status != "open") && !fields.contains_key("status");
     if has_lost_status || form.field("agent_id").is_some() || form.field("parent").is_some() {
-        let message = "This action could affect more tasks than you saw in the task list. Bulk actions do \
-                       not support some of the filters that you used there. Check the filters below before \
-                       you continue.";
+        let message = "Bulk actions do not support some of your filters, so this action could affect more tasks than the \
+         list showed. Check the filters below before you continue.";
         page["problem"] = problem(&Refusal::invalid(message));
     } else if fields.contains_key("action") {
         match send(app, who, &fields, json!({ "dry_run": true })).await {

@@ -317,8 +317,8 @@ async fn name_of(client: &Client, task: &Task) -> Result<Option<String>, Refusal
     let name = client.app.core.conversations.get(id).await?.name;
     // A backend may read its users' tasks, but the name alone would mean a conversation of its own.
     if client.owner.conversation(&name)? != id {
-        let message = "this response belongs to another agent or another end user. To continue from it, use \
-                       the same agent key and end user (`external_client`) as in the original request";
+        let message = "this response belongs to another agent or another end user. Use the same agent key and \
+         `external_client` as in the original request";
         return Err(Refusal::invalid(message).named("previous_response_id"));
     }
     Ok(Some(name))

@@ -73,7 +73,7 @@ error_codes! {
     UnknownMetric = "unknown_metric", "VALIDATION_ERROR", 422, false, "The metric is unknown. Use one of the values in this error's `metrics` field.";
     InvalidAmount = "invalid_amount", "INVALID_AMOUNT", 422, false, "The amount is invalid. Send a non-negative decimal number with at most six decimal places.";
     NoPublicKey = "no_public_key", "VALIDATION_ERROR", 422, false, "The agent has no public key, so its signatures cannot be verified. Register a public key first.";
-    InvalidSignature = "invalid_signature", "VALIDATION_ERROR", 422, false, "The signature is invalid. Check your signing key and the text that you signed. For debugging, this error's `expected_statement` field shows the expected text. Always build that text in your own code, so that you control what you sign.";
+    InvalidSignature = "invalid_signature", "VALIDATION_ERROR", 422, false, "The signature is invalid. Check your signing key and the text that you signed. This error's `expected_statement` field shows the expected text. Use that field only for debugging: never sign text that you have not built yourself.";
     AlreadyExists = "already_exists", "ALREADY_EXISTS", 409, false, "A resource with that name already exists. Use the existing resource, or choose another name.";
     LimitReached = "limit_reached", "LIMIT_REACHED", 409, false, "The limit for this kind of resource has been reached. Remove resources that you no longer need, or ask the operator about the limit.";
     QuotaExceeded = "quota_exceeded", "QUOTA_EXCEEDED", 409, false, "The owner's stored data has reached its quota. Delete data such as finished tasks, or ask the operator to raise the quota.";
@@ -88,11 +88,11 @@ error_codes! {
     BudgetSpent = "budget_spent", "BUDGET_SPENT", 409, false, "A budget is spent. If this error has a `rule` field, raise the limit of that rule. Otherwise, raise the task's budget.";
     TaskNotActive = "task_not_active", "TASK_NOT_ACTIVE", 409, false, "The task's current status does not allow this action. Check the `status` field.";
     TaskEnded = "task_ended", "TASK_ENDED", 410, false, "The task has completed or was cancelled, so it cannot receive events. Stop sending events to this task.";
-    HiringNotActive = "hiring_not_active", "HIRING_NOT_ACTIVE", 409, false, "The current status of the hiring (the request to hire an agent) does not allow this action. Check the `status` field.";
+    HiringNotActive = "hiring_not_active", "HIRING_NOT_ACTIVE", 409, false, "The current status of the hiring request does not allow this action. Check the `status` field.";
     SessionExpired = "session_expired", "SESSION_EXPIRED", 409, false, "The negotiation has timed out or reached its limit of offers. Start a new negotiation.";
     SessionNotOpen = "session_not_open", "SESSION_NOT_OPEN", 409, false, "The negotiation has already ended. Check the outcome in `status`, and start a new negotiation if necessary.";
     RoundLimitReached = "round_limit_reached", "ROUND_LIMIT_REACHED", 409, false, "The negotiation ended because it reached its limit of offers. Start a new negotiation.";
-    OffersIncomplete = "offers_incomplete", "OFFERS_INCOMPLETE", 409, false, "The offer cannot be accepted yet, because a signed offer from one of the two agents is missing. Exchange signed offers before you accept.";
+    OffersIncomplete = "offers_incomplete", "OFFERS_INCOMPLETE", 409, false, "The offer cannot be accepted yet, because both agents must first make a signed offer.";
     CannotAcceptOwnMove = "cannot_accept_own_move", "CANNOT_ACCEPT_OWN_MOVE", 409, false, "You made the latest offer, so only the other agent can accept. Wait for its response.";
     AgreementUsed = "agreement_used", "AGREEMENT_USED", 409, false, "This agreement already belongs to another task. Each agreement pays for only one task, so negotiate a new agreement.";
     AmountExceedsMaximum = "amount_exceeds_maximum", "INVALID_AMOUNT", 422, false, "The amount is more than twice the provider's base price. This error's `max` field contains the most that you can offer.";

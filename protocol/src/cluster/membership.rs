@@ -56,9 +56,9 @@ pub enum Refusal {
     OurName { name: SmolStr },
     /// A later process of that name is known.
     #[error(
-        "the node {key} cannot join, because a node with the same name has a later start time \
-         ({known}). Set a unique `cluster.node` on every node. If the names are already unique, \
-         check whether the clock was set back"
+        "the node {key} cannot join, because a newer node has the same name (it started at {known}). Set a \
+         unique `cluster.node` on every node. If the names are already unique, check whether the clock was \
+         set back"
     )]
     Older { key: NodeKey, known: u64 },
     /// The peer limit is reached.

@@ -319,8 +319,8 @@ impl Conversation {
             }
             IfBusy::Wait if turn.cannot_be_resent && instructions >= OPEN_INSTRUCTIONS_MAX => {
                 let message = format!(
-                    "too many turns sent with `instruction` are still open. The limit is \
-                     {OPEN_INSTRUCTIONS_MAX} per conversation. Try again after a turn has ended"
+                    "a conversation can have at most {OPEN_INSTRUCTIONS_MAX} open turns that use the \
+                     `instruction` field. Try again after a turn has ended"
                 );
                 Err(Refusal::saying(ErrorCode::LimitReached, message))
             }

@@ -475,7 +475,8 @@ fn check_direct_event(task: &Task, event: &Event) -> Result<(), Refusal> {
             task.status.after(TaskAction::Emit).map(drop)
         }
         Event::Call(worker, ..) if worker.agent == task.provider => {
-            let message = "the task was sent directly to an agent, so it has no claim to renew or release";
+            let message =
+                "this task has no claim to renew or release, because the task did not come from a queue";
             Err(Refusal::field(ErrorCode::ClaimRequired, "task_id", message))
         }
         _ => Err(ErrorCode::NotFound.into()),

@@ -209,8 +209,8 @@ impl Rule {
         if matches!(self.then, Some(Then::Fail | Then::Ask)) && meters.contains(TASKS) {
             return Err(invalid(
                 "then",
-                "must be \"wait\" in a rule that limits how many tasks can start, such as a rule with \
-                 `use: {\"tasks\": 60}`",
+                "must be set to \"wait\", because this rule limits a number of tasks, as in `use: \
+                 {\"tasks\": 60}`",
             ));
         }
         if self.then == Some(Then::Ask) && self.every_ms.is_some() {

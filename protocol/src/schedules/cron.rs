@@ -111,8 +111,8 @@ impl Cron {
             let mut steps = field.split(',').filter_map(|item| item.split_once('/')?.1.parse::<u32>().ok());
             if let Some(step) = steps.find(|step| *step > size) {
                 return Err(invalid(format!(
-                    "the step /{step} is ambiguous, because this cron field starts over after {size} \
-                     values. To run at a fixed interval, use `every_ms`"
+                    "the step /{step} is ambiguous, because this cron field has only {size} values. To run \
+                     at a fixed interval, use `every_ms`"
                 )));
             }
         }

@@ -251,8 +251,8 @@ impl Definition {
         if task.up_to.is_some() {
             return Err(invalid(
                 "up_to",
-                "cannot be used in a schedule. To pay by usage, have the scheduled task create a \
-                 child task that sets `up_to`",
+                "cannot be used in a schedule. To pay by usage, create a child task in your handler, and \
+                 set `up_to` on that child",
             ));
         }
         if task.external_client.is_some() {

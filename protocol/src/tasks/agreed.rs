@@ -30,9 +30,8 @@ impl TaskRequest {
         if is_discount && handlers.only_priced().is_none() && agreed_capability(&agreement.terms).is_none() {
             return Err(misfit(
                 "agreement_id",
-                "the agreed amount is below this capability's price. A discount applies only to the \
-                 capability named in the agreement. Negotiate a new agreement whose `terms` specify the \
-                 capability",
+                "the agreed amount is below this capability's price. To get a discount, negotiate a new \
+                 agreement and specify this capability in its `terms`",
             ));
         }
         Ok(())

@@ -91,8 +91,7 @@ impl DeferRequest {
         if worker.owner.is_none() && !has(&worker.capabilities, &capability) {
             return Err(misfit(
                 "capability",
-                "must be one of this agent's own capabilities. Only an agent that has an owner can send a \
-                 cleanup to other agents",
+                "must be a capability of this agent. An agent without an owner must run its cleanups itself",
             ));
         }
         let (step, when) = (id_of(&[self.step.as_bytes()]), self.when.unwrap_or_default());

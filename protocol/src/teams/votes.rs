@@ -91,8 +91,8 @@ impl Change {
         }
         if key.is_some() && self.team.vote_keys.len() >= KEYS_MAX {
             let message = format!(
-                "a team can have at most {KEYS_MAX} votes that have an idempotency key (`key`). A \
-                 vote counts towards this limit until a day after it closes"
+                "the team has reached its limit of {KEYS_MAX} idempotency keys for votes. Each key expires \
+                 one day after its vote closes. Retry later, or omit `key`"
             );
             return Err(Refusal::saying(ErrorCode::LimitReached, message));
         }

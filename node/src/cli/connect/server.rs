@@ -70,8 +70,7 @@ impl Server {
                 .await;
         match fetched.map_err(|_| {
             Failure::transient(
-                "the A2A server did not send its description (agent card) in time. Check that the \
-                 server is responding",
+                "the A2A server did not send its agent card in time. Check that the server is responding",
             )
         })? {
             Ok(body) => Ok(serde_json::from_slice(&document(body).await?).ok().as_ref().map(Interface::of)),

@@ -55,8 +55,8 @@ impl From<Denied> for Rejection {
             Denied::Expired => Self::Closed(CloseCode::TokenExpired, "the token has expired"),
             Denied::Outside => Self::Closed(
                 CloseCode::OutOfReach,
-                "none of the token's channels is allowed. At least one channel must match the app key's \
-                 `channel_patterns`",
+                "the token has no allowed channel. The allowed channels are listed in the \
+                 `channel_patterns` field of the app's key",
             ),
         }
     }

@@ -83,9 +83,10 @@ pub async fn create_token(app: State, asker: RealtimeCaller, body: Bytes) -> Han
                 // Reject an unusable token now rather than when its peer connects.
                 let checked = claims.clone().grant(backend.known.key.clone(), app.core.environment.now());
                 checked.map_err(|denied| match denied {
-                    Denied::Outside => {
-                        wrong("at least one of the `channels` must match the app key's `channel_patterns`")
-                    }
+                    Denied::Outside => wrong(
+                        "`channels` must include a channel that your key allows. Check the key's \
+                         `channel_patterns` field",
+                    ),
                     Denied::Invalid | Denied::Expired => {
                         wrong("the field `channels` must have at most 100 items, each a valid pattern")
                     }

@@ -244,10 +244,8 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
                 ListRole::Client => (&mut filter.client, "client_agent_id"),
             };
             if side.replace(agent).is_some_and(|named| named != agent) {
-                let message = format!(
-                    "must not be combined with another agent's id in `{other}`. Remove one of the \
-                    two parameters"
-                );
+                let message =
+                    format!("conflicts with the agent id in `{other}`. Remove one of the two parameters");
                 return Err(Refusal::field(ErrorCode::InvalidPayload, "role", message).into());
             }
         }

@@ -93,7 +93,7 @@ async fn read(
     let needs_migration = migrations::check_postgres(&sql, version).await?;
     if needs_migration && owns_tables == Some(false) {
         return Err(StoreError::Unavailable(
-            "the node's role must be owner of the tables to migrate them (42501)".into(),
+            "the PostgreSQL role must be owner of the tables to migrate them (42501)".into(),
         )
         .into());
     }

@@ -32,8 +32,8 @@ pub fn explained(error: StoreError, target: &Target) -> StoreError {
             .into()
     } else if text.contains("UnsupportedCertVersion") {
         "the server's certificate uses X.509 version 1, but Muster needs version 3. To get version 3, \
-         reissue the certificate with a `subjectAltName`. To trust the current certificate anyway, set \
-         `sslrootcert` to a copy of it"
+         reissue the certificate with a `subjectAltName`. Alternatively, save the current certificate in a \
+         file and set `sslrootcert` to that file"
             .into()
     } else if text.contains("TLS handshake") && target.config.get_ssl_mode() == SslMode::Prefer {
         "Muster does not fall back to an unencrypted connection. To connect without TLS, set `sslmode=disable`"

@@ -283,7 +283,8 @@ impl Decoder for StreamDecoder {
                 return failed(Failure {
                     retry_in_ms: Some(0),
                     ..Failure::transient(
-                        "the AI SDK server discarded its partial answer (a `reset-step` event). Restarting the answer requires a new attempt",
+                        "the AI SDK server discarded its partial answer (a `reset-step` event). The task \
+                         must run again to produce a new answer",
                     )
                 });
             }

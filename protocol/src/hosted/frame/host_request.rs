@@ -94,8 +94,8 @@ fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
     let most = sizes.body_bytes_max();
     if event.weight() > most || props.as_ref().is_some_and(|props| props.as_bytes().len() > PROPS_BYTES_MAX) {
         return Err(format!(
-            "the call to another agent is too large. Its data can have at most {most} bytes. \
-                Its `props` can have at most 1 MiB"
+            "the call to another agent is too large. The limit is {most} bytes for the data, and 1 MiB for \
+             the `props` option"
         ));
     }
     let class = names::class(&flat.class).ok_or(names::CLASS_RULE)?;

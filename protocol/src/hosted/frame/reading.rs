@@ -107,9 +107,11 @@ impl Flat<'_> {
             }
         }
         if self.classes.iter().filter(|class| class.marketplace.is_some()).count() > 1 {
-            return Err("only one class on a host can set `marketplace`, the option that lets a class \
-                    receive tasks. Remove the option from the other classes"
-                .into());
+            return Err(
+                "only one class on a host can receive tasks. Remove the `marketplace` option from the other \
+             classes"
+                    .into(),
+            );
         }
         let slots = self.slots.unwrap_or(SLOTS_MAX).min(SLOTS_MAX);
         Ok(Hello { classes: self.classes, slots, resume: self.resume.map(|session| (session, self.got)) })

@@ -132,8 +132,8 @@ impl Budget {
         if new.is_empty() || new.iter().any(|(meter, _)| self.amounts.get(meter).is_none()) {
             return Err(invalid(
                 "budget",
-                "must contain one or more of the budget's existing meters, and no others. For example, you \
-                 cannot add `cost` to a budget that limits only `tokens`",
+                "must change an existing limit, and cannot add a new one. For example, you cannot add \
+                 `cost` to a budget that limits only `tokens`",
             ));
         }
         Ok(self.total(waits).iter().map(|(meter, old)| (meter, new.get(meter).unwrap_or(old))).collect())

@@ -45,9 +45,9 @@ impl PostChain {
     pub fn extended(self, used: &Amounts) -> Result<Self, Refusal> {
         if self.is_long() && self.budget.iter().any(|(meter, max)| used.get(meter) >= Some(max)) {
             let message = format!(
-                "cannot post another turn, because the budget ({}) is spent. A task shares its budget with \
-                 the turn that it posts, and with every turn posted from there. To allow more turns, give \
-                 the first task a larger budget",
+                "cannot post another turn, because the budget ({}) is spent. When one task posts the next, \
+                 the whole chain shares a single budget. To allow more turns, give the first task a larger \
+                 budget",
                 self.budget
             );
             return Err(Refusal::saying(ErrorCode::BudgetSpent, message));

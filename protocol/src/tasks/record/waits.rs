@@ -252,9 +252,8 @@ impl Waits {
                 (Some(question), _) if !question.admits(by) => {
                     return Err(Refusal::saying(
                         ErrorCode::Forbidden,
-                        "this question was asked with `to: \"owner\"`, so you cannot answer it with \
-                         this credential. Use the key of the agent that submitted the task, or the \
-                         user token of that agent's owner",
+                        "this credential cannot answer a question that was asked with `to: \"owner\"`. Only \
+                         the agent that submitted the task, or that agent's owner, can answer",
                     ));
                 }
                 (Some(question), _) if answer.value.as_ref().is_some_and(|value| !question.takes(value)) => {

@@ -14,8 +14,8 @@ pub fn check_language(page: &Value) -> Result {
     let mut languages = records.filter_map(|record| record["state"]["language"].as_str());
     let Some(language) = languages.find(|language| *language != LANGUAGE) else { return Ok(()) };
     Err(Error::diverged(format!(
-        "this task's steps were recorded in another language ({language}), so the {LANGUAGE} library \
-         cannot replay them. Retry the task with a {language} worker. Also give the {LANGUAGE} handler a \
-         new version, so that it does not claim tasks that the {language} handler started"
+        "this task's steps were recorded in another language ({language}), so the {LANGUAGE} library cannot \
+         replay them. Retry the task with a {language} worker. To prevent this error, give the two handlers \
+         different `version` numbers"
     )))
 }

@@ -37,7 +37,7 @@ pub fn expand(entry: &Entry) -> Result<Vec<Entry>> {
     let (name, options, own) = entry.clone();
     if options.sticky > Some(STICKY_MAX) {
         return Err(invalid(format!(
-            "The sticky wait of '{name}' must be at most an hour. Pass a shorter time to sticky_for()."
+            "The duration passed to sticky_for() in the handler '{name}' must be at most an hour."
         )));
     }
     let parse = |what, amount: &Option<String>| {

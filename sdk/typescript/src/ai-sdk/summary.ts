@@ -35,8 +35,7 @@ export function checkedSummary(given: SummaryOptions | true, hasMemory: boolean)
   // Without a memory, each turn would pay for a summary of the whole conversation.
   if (!hasMemory)
     throw new Fatal(
-      "`summary` requires a memory, which stores messages between turns. Pass a memory name to run(), as in " +
-        '`memory: "chat"`. Make sure that you call run() outside a step',
+      '`summary` requires a memory. Pass `memory: "chat"` or another name to run(), and call run() outside a step',
     );
   const options = given === true ? {} : given;
   warnOfUnknown("a summary", options, ["afterTurns", "keepTurns", "model", "prompt"]);

@@ -66,8 +66,8 @@ export class Branches {
     const task = answer.map(({ id }) => TASK_ID.exec(id)?.[0]).find(Boolean);
     if (task) return task;
     throw new InvalidRequest(
-      "This branch of the conversation cannot be continued, because its last answer has no task id. Regenerate " +
-        "that answer to give it one.",
+      "The conversation cannot continue from this answer, because the answer has no task id. " +
+        "Regenerate the answer, and send your message again.",
       "unknown_branch",
     );
   }

@@ -42,10 +42,7 @@ export async function declare<View>(
     });
     if (!stored || lost.some((names) => (valueAt(stored, names) ?? null) !== null))
       throw new InvalidRequest(problem, "invalid_payload");
-    warnings.push(
-      `${problem}. This call ignored the invalid field. Correct or remove the field: it would be rejected in a ` +
-        "new rule or schedule.",
-    );
+    warnings.push(`${problem}. This call ignored the invalid field. Correct or remove the field.`);
   }
   const declared = await api.request<View & { name: string; warnings?: string[] }>("PUT", path, request);
   for (const warning of [...warnings, ...(declared.warnings ?? [])]) console.warn(`${declared.name}: ${warning}`);

@@ -48,9 +48,8 @@ function classesOf(exported: Exports, aliases: string[]): Record<string, AgentCl
 export function hostFile(exported: Exports, aliases: string[], slots: number | undefined): Host {
   if (exported.default?.fetch) {
     const advice =
-      "Move any access checks from fetch() to `onBeforeConnect` and `onBeforeRequest` in an exported " +
-      "`hostOptions` object. To keep using fetch() in a Cloudflare project, run muster-agents without a file " +
-      "argument.";
+      "To check access, export a `hostOptions` object with the hooks `onBeforeConnect` and `onBeforeRequest`. " +
+      "To keep using fetch() in a Cloudflare project, run muster-agents without a file argument.";
     console.error(`muster-agents: the default export's fetch() is not run for requests to agents. ${advice}`);
   }
   const running = host(classesOf(exported, aliases), {

@@ -164,8 +164,8 @@ export function call(
   // Such a task has no attempts, and only a new attempt can take back what a lost child had written.
   if (stream && attempt.claim.attempt === undefined)
     throw new Fatal(
-      "a hosted agent cannot use `stream` in a task that was sent directly to the agent. Remove the `stream` " +
-        "option from task.call(). That option works only in tasks that are submitted to a capability",
+      "a hosted agent can use the `stream` option only while it runs a task from a queue. " +
+        "The current task was sent directly to the agent, so remove `stream` from task.call()",
     );
   const { target, type, options, recordedAs } = addressed(callee, rest);
   const input = checkedJson("a call's input", given);

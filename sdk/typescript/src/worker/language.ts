@@ -10,7 +10,7 @@ export function languageError(records: StepRecord[]): ReplayDiverged | undefined
   if (!language) return undefined;
   return new ReplayDiverged(
     `this task's steps were recorded in another language (${language}), so the ${LANGUAGE} library cannot ` +
-      `replay them. Retry the task with a ${language} worker. Also give the ${LANGUAGE} handler a new version ` +
-      "number, so that Muster stops sending it tasks that the old version started",
+      `replay them. Retry the task with a ${language} worker. ` +
+      "To prevent this error, give the two handlers different `version` numbers",
   );
 }

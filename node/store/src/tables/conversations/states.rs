@@ -47,10 +47,8 @@ pub(super) async fn keep(
     }
     let others = "SELECT count(*) FROM turn_states WHERE task = ?1 AND name <> ?2";
     if sql.count(others, &values![*task, name]).await? >= NAMES_MAX {
-        let message = format!(
-            "this turn has saved too many states. A turn can use at most {NAMES_MAX} different names, so \
-             reuse an earlier name"
-        );
+        let message =
+            format!("a turn can save state under at most {NAMES_MAX} different names. Reuse an earlier name");
         return Ok(Err(Refusal::field(ErrorCode::InvalidPayload, "name", message)));
     }
     let insert = format!(

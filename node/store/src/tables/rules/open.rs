@@ -153,8 +153,8 @@ pub async fn recount(
     let tasks = sql.many(&query, &values, read_task).await?;
     if tasks.len() > RECOUNTED_MAX {
         let message = format!(
-            "this limit cannot be added, because the rule matches too many open tasks to count (more than \
-             {RECOUNTED_MAX}). Narrow the rule's `match` filter, or cancel some of the tasks"
+            "this limit cannot be added while more than {RECOUNTED_MAX} open tasks match the rule. Narrow \
+             the rule's `match` filter, or cancel some of the tasks"
         );
         return Err(
             StoreError::Refused(Box::new(Refusal::field(ErrorCode::LimitReached, "open", message))).into()

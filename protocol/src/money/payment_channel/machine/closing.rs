@@ -35,8 +35,8 @@ impl Channel {
         let mut closing = self.signed_closing(by, request, now)?;
         if !request.has_both_signatures() {
             if !keeps_balances {
-                let message = "must match the current balance of the agent that opened the payment channel. \
-                    Send the current balance, or have both agents sign the new balances";
+                let message = "does not match how the payment channel's funds are currently split. To close the channel \
+                 with a different split, include the signatures of both agents";
                 let refusal = Refusal::field(ErrorCode::AmountMismatch, "final_balance_a", message);
                 return Err(refusal.with("expected", &self.balance_a));
             }

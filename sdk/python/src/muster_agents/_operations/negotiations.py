@@ -73,7 +73,7 @@ async def negotiate(
         while end["status"] in ("withdrawn", "expired"):
             end = await _bargain(attempt, seller, bid, most, capability)
     except NotFound as error:
-        raise NoDeal(f"the agent {seller} was not found, or does not deal with this agent") from error
+        raise NoDeal(f"the agent {seller} was not found, or does not accept work from you") from error
     if not end["agreement_id"]:
         raise NoDeal(f"the negotiation with {seller} was rejected: {end['reason'] or 'no reason given'}")
     if micros_of(end["amount"]) > most:

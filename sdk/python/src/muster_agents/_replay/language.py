@@ -15,8 +15,7 @@ def language_error(records: Iterable[Record]) -> ReplayDiverged | None:
         if (language := state_of(record).get("language", LANGUAGE)) != LANGUAGE:
             return ReplayDiverged(
                 f"this task's steps were recorded in another language ({language}), so the {LANGUAGE} "
-                f"library cannot replay them. Retry the task with a {language} worker. To keep each "
-                f"language's tasks on its own workers, give the {LANGUAGE} handler a different `version` "
-                f"from the {language} handler"
+                f"library cannot replay them. Retry the task with a {language} worker. To prevent this error, "
+                "give the two handlers different `version` numbers"
             )
     return None

@@ -140,8 +140,7 @@ class ChildStream:
     def _error(self, what: str, code: str) -> MusterError:
         return MusterError(
             f"the stream of the child task {self._child} {what}, so it cannot be relayed to this task's "
-            "readers. To use only the child's result, remove `stream` from task.call() and retry this "
-            "task. To run the child again (and pay again), retry with `from_step` set to that call's step "
-            "number",
+            "readers. Remove the `stream` option from task.call(), and retry this task. Alternatively, retry "
+            "with `from_step` set to the call's step number. The child then runs again, and you pay again",
             code,
         )

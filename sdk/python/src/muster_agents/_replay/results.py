@@ -219,7 +219,7 @@ def _read_instance(tag: str, cls: Any, form: Any) -> Any:
     if tag == "namedtuple" and hasattr(cls, "_fields") and issubclass(cls, tuple):
         return cls(*form)
     raise TypeError(
-        f"{cls.__name__} is no longer the kind of class ({tag}) that it was when the result was recorded. "
+        f"{cls.__name__} has changed since the result was recorded (it used to be: {tag}). "
         f"Restore the earlier definition of {cls.__name__}"
     )
 

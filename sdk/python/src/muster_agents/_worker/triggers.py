@@ -102,7 +102,7 @@ def bargaining_for(capability: str, price: int, floor: int) -> Handler:
         fits = task.input["is_for_capability"] and task.input["terms"].keys() <= {"capability"}
         terms = encode({"capability": capability}).decode()
         misfit = Reject(
-            "this agent negotiates only the price, and only for new tasks. Send an offer whose `terms` "
+            "this agent negotiates only the price of a new task. Send an offer whose `terms` "
             f"field is exactly {terms}"
         )
         await _Offer(task._attempt).answer(

@@ -153,8 +153,8 @@ class Recorder:
         if self.original_of(item.agent) is item.agent:
             # Its run is one step, so a replay could not continue it.
             raise self.steps.fatal(
-                f"the tool {item.name} needs approval, but Muster cannot pause the agent that calls it. That "
-                "agent runs through as_tool() with an option that prevents pausing. Remove these options from "
+                f"the tool {item.name} needs approval, but some options of as_tool() prevent Muster from waiting"
+                " for approvals. Remove these options from "
                 "as_tool(): on_stream, " + ", ".join(STORE_OPTIONS)
             )
         is_as_before = self.steps.began_in_checkpoint

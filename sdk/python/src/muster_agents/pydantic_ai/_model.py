@@ -130,8 +130,8 @@ class _RecordedModel(WrapperModel):
         # The agent would tell the model that a tool is unknown although it has run, or run one that was withheld.
         if "tools" in recorded and (names := set(recorded["tools"]) ^ set(offered(response))):
             self._steps.diverge(
-                f"the model called the tool {min(names)!r} in an earlier attempt. That tool has since been added "
-                "or removed, so the call cannot be replayed. Give the agent the same tools in every attempt"
+                f"the model called the tool {min(names)!r} in an earlier attempt. The agent's tools have changed"
+                " since then, so the call cannot be replayed. Give the agent the same tools in every attempt"
             )
         if response.finish_reason == "length":
             # If the agent rejects this response, another try would only reach the same limit.
