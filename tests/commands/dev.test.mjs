@@ -103,7 +103,10 @@ describe("on a node that runs", () => {
     assert.deepEqual((await project.readEnv()).env, first);
 
     const other = await server.user();
-    assert.match((await init(other.token).succeeds()).out, /MUSTER_KEY: new; the old key does not belong to this user/);
+    assert.match(
+      (await init(other.token).succeeds()).out,
+      /MUSTER_KEY: a new key was created, because the old key does not belong to this user/,
+    );
     const { MUSTER_KEY, MUSTER_CLIENT_KEY } = (await project.readEnv()).env;
     for (const key of [MUSTER_KEY, MUSTER_CLIENT_KEY])
       assert.equal((await server.ok("GET", "/api/v1/agents/me", { key })).owner_user_id, other.id);

@@ -57,7 +57,8 @@ impl SavedKey {
                  commented out in ./.env"
             }
             Self::OfAnotherUser => {
-                "new; the old key does not belong to this user. The old key is now commented out in ./.env"
+                "a new key was created, because the old key does not belong to this user. \
+                 The old key is now commented out in ./.env"
             }
         }
     }
