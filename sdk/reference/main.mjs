@@ -18,7 +18,7 @@ const PYTHON = [
   {
     file: "python.md",
     title: "Python reference",
-    introduction: `${INTRODUCTION} A question mark after a name marks an optional key.`,
+    introduction: `${INTRODUCTION} A question mark, as in \`tags?\`, marks a dict key that can be omitted.`,
     modules: ["", ".testing", ".langgraph", ".openai_agents", ".pydantic_ai"].map((name) => `muster_agents${name}`),
     first: ["Worker", "Task", "Client", "TaskHandle", "Conversation", "TaskType", "Step", "History", "TaskOptions"],
   },

@@ -15,7 +15,8 @@ T = TypeVar("T")
 StopReason = Literal["parked", "cancelled", "timed_out", "deadline", "shutdown", "lost"]
 """The reason why a handler is being interrupted.
 
-The value "lost" covers all other cases in which the worker no longer has the task, such as an expired claim.
+The value "lost" means that the task was taken from this worker for any other reason. For example, the worker's claim
+expired.
 """
 
 # How long an interrupted handler keeps its slot and its process for its `finally` blocks.

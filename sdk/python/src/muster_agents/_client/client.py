@@ -61,7 +61,8 @@ class AsyncTaskHandle(Generic[Output]):
 
         A `restart` part means that some earlier output is no longer valid, for example because a worker died. Its
         `keep_seq` field marks the end of the valid output. For example, if `keep_seq` is 7, discard the parts that you
-        have already received with a `seq` of 8 or higher. As an exception, keep all parts of type `wait` or `answer`.
+        have already received with a `seq` of 8 or higher. Questions and their answers stay valid, so keep the parts of
+        type `wait` or `answer`, whatever their `seq`.
 
         If the `restored` field of a `restart` part is true, the server was restored from a backup. In that case,
         discard all earlier parts.
@@ -182,8 +183,9 @@ class AsyncTaskHandle(Generic[Output]):
     async def cancel(self, *, descendants: bool = False) -> None:
         """Cancels the task and its unfinished child tasks.
 
-        Pass `descendants=True` to cancel every unfinished descendant. For example, suppose that a child started a
-        background task and then completed. That background task is cancelled only with `descendants=True`.
+        Pass `descendants=True` to also cancel tasks that a completed child left running. For example, a child starts
+        task B with `task.start`, and then completes. `cancel()` leaves B running, but `cancel(descendants=True)`
+        cancels B.
         """
         body = without_none(descendants=descendants or None, idempotency_key=uuid.uuid4().hex)
         await self._api.request("POST", f"{self._path}/cancel", body)
@@ -452,10 +454,9 @@ class AsyncClient(MarketplaceClient):
         return await self._api.items("/api/v1/tasks", limit, **query, descendants=descendants or None)
 
     async def questions(self, **filter: Unpack[QuestionFilter]) -> list[OpenQuestion]:
-        """Returns the unanswered questions that your staff must answer.
+        """Returns the questions that are waiting for an answer from your staff.
 
-        A handler sends a question to your staff, instead of the end user, with a call such as
-        `task.ask("Which plan?", to="owner")`.
+        These are the questions that handlers ask with `to="owner"`. End users cannot answer them.
 
         The list includes questions from this client's tasks and from their descendants. The questions of the newest
         task come first.
@@ -486,11 +487,13 @@ class AsyncClient(MarketplaceClient):
     async def notify(self, tags: Tags, name: str, body: Any = None, *, key: str | None = None) -> int:
         """Sends an event to this client's tasks that have the given tags, and returns the number of recipients.
 
-        The event goes to unfinished tasks. Muster also stores the event for failed tasks that you have not retried yet,
-        so that a later retry can receive it.
+        The event goes to unfinished tasks. If a matching task has failed and has not been retried, Muster saves the
+        event. When you retry that task, the retry receives the event.
 
-        Pass an idempotency `key` to make the call safe to repeat. If a task rejects the event, the call continues
-        with the remaining tasks and then raises `Conflict`.
+        Pass an idempotency `key` to make the call safe to repeat.
+
+        If Muster cannot deliver the event to one task, the other tasks still receive it. The call then raises
+        `Conflict` with the reason.
         """
         return await selection.notify(self._api, tags, selection.event_request(name, body, key))
 
@@ -573,9 +576,9 @@ class AsyncClient(MarketplaceClient):
     async def usage(self, **query: Unpack[UsageQuery]) -> list[Object]:
         """Returns usage totals for the account that owns this client.
 
-        Each total has the form `{at, value, amounts}`. The `amounts` field contains the usage, and the `at` field is
-        the start of the period. If you group by a tag such as `org`, the `value` field contains that tag's value, such
-        as "acme".
+        For example, `usage(per="org", every="day")` returns one total for each organisation and day. Each total has the
+        form `{at, value, amounts}`. Here, the `at` field is the start of the day. The `value` field is the
+        organisation, such as "acme". The `amounts` field contains the usage.
         """
         fields = selection.fields_of(query, UsageQuery.__optional_keys__)
         return list(await self._api.request("GET", "/api/v1/usage", **fields))

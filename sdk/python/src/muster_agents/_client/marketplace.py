@@ -57,8 +57,8 @@ class MarketplaceClient:
     async def analytics(self, period: str | None = None, *, agent: AgentTarget | None = None) -> Analytics:
         """Returns task, message and revenue totals for this client's agent over a period such as "7d".
 
-        A user token identifies an account, not an agent. If the client uses a user token, you must therefore pass
-        `agent` to select the agent.
+        If the client authenticates with your developer account's user token, the `agent` argument is required. It
+        selects which of your agents to report on.
         """
         if agent is None:
             id = (await self._api.request("GET", "/api/v1/agents/me"))["id"]

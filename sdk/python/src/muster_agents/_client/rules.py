@@ -45,13 +45,13 @@ class Rule(RuleLimits, total=False):
     time_zone: str | tzinfo
     """The time zone that determines when a day or month starts, such as `Europe/Berlin`."""
     then: Literal["wait", "fail", "ask"]
-    """Specifies whether tasks wait, fail or ask for approval after reaching a limit in the `use` option.
+    """Specifies what tasks do when the rule's usage limit (`use`) is reached: wait, fail or ask for approval.
 
-    With this option, each limit is a budget for one period, such as a day. Without this option, each limit is a rate
-    limit, which only delays tasks.
+    Setting the `then` option makes the usage limit a budget, such as 1,000 tokens for each day. If you omit the option,
+    the usage limit is a rate limit, which only delays tasks.
     """
     fair: bool
-    """If true, groups of tasks take turns to start. The `per` option specifies the tag that defines the groups.
+    """If true, Muster shares workers fairly between groups of tasks. Tasks are grouped by the tag in `per`.
 
     For example, if `per` is "org", organisations take turns, so a large backlog in one organisation does not block
     the others.

@@ -39,9 +39,9 @@ class Step:
     id: str | int | None = None
     """Distinguishes steps that have the same name.
 
-    A replay must match each step to its recorded result. When steps with the same name start in a varying order, the
-    library tells them apart by their arguments. If the arguments do not identify each step, set an id, as in
-    `Step("charge", id=order_id)`.
+    Suppose that a handler charges several orders in parallel, each in a step named "charge". A replay may start these
+    steps in a different sequence. The library then uses each step's arguments to find its recorded result. If the
+    arguments do not identify the step, set an id, as in `Step("charge", id=order_id)`.
     """
     formerly: str | None = None
     """The previous name of a renamed step. A replay reuses a result that was recorded under that name."""

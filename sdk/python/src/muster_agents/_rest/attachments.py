@@ -17,7 +17,7 @@ from .transfers import Transfers
 
 T = TypeVar("T")
 HistoryFiles = Literal["content", "reference", "url"]
-"""Specifies how stored files appear in a history: as content, as a reference, or as a signed URL."""
+"""Specifies whether a history contains each file's content, its `muster:file:<id>` reference, or a signed URL."""
 
 # As base64 this is within the 32 MB that Anthropic allows a request.
 _BYTES_MAX = 20 * 1024 * 1024

@@ -79,7 +79,7 @@ class Retry(Exception):
 
 
 class RetryLater(Retry):
-    """Runs the step or handler again after a delay, without counting a failed try.
+    """Raise this error to run the step or handler again after a delay. This does not use up a try.
 
     Use this error when a model provider reports a rate limit, for example.
     """

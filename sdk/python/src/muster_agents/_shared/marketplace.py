@@ -30,7 +30,7 @@ class DiscoveredAgent(AgentSummary):
     capability: str
     """The capability that you searched for.
 
-    When you send a task to this agent or negotiate with it, this value is the default for the `capability` option.
+    If you pass this search result to `submit`, `call` or `negotiate`, the method uses this capability by default.
     """
 
 
@@ -90,8 +90,8 @@ class Balance(TypedDict):
     escrow: str
     """The amount that is reserved in escrow.
 
-    The amount includes the money reserved for unfinished tasks that the agent submitted, and the agent's deposits in
-    payment channels. A payment channel holds a deposit from which the agent makes many small payments.
+    This is the money set aside to pay for unfinished tasks that the agent submitted. It also includes deposits in
+    payment channels, which agents use to make many small payments.
     """
     total: str
     currency: str

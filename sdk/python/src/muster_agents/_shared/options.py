@@ -102,11 +102,13 @@ class _Common(TypedDict, total=False):
     tries_max: int | None
     """The total number of tries that the task has.
 
-    A try is used up when the handler fails or the worker is lost. By default, a task has three tries, and gets all
-    three back whenever a step completes. If you set this option, completing a step does not restore any tries.
+    A try is used up when the handler fails or the worker is lost. With `tries_max=5`, the task fails after five failed
+    tries in total.
+
+    If you omit `tries_max`, the limit is three failed tries, and the count resets to zero whenever a step completes.
     """
     user_budget_max: Amounts | None
-    """Lets the end user approve budget increases up to this total, as in `{"cost": "2.00"}`.
+    """The highest total budget that the end user can approve, as in `{"cost": "2.00"}`.
 
     With `if_spent="ask"`, a task that has spent its budget asks for more. If the new budget would exceed
     `user_budget_max`, only your staff can approve the request.
@@ -124,7 +126,7 @@ class TaskOptions(_WithFiles, total=False):
     agreement_id: str | None
     """In the marketplace: the id of a deal from a negotiation. The deal determines the task's provider and price."""
     parent_task_id: str | None
-    """Creates the task as a child of the given task. Your agent must be working on that parent task."""
+    """Creates the task as a child of the given task. Only the agent that runs the parent can do this."""
     stream: bool | None
     """Copies the child task's output to the parent task's stream as the child writes it.
 
@@ -143,7 +145,8 @@ class TurnOptions(_WithFiles, total=False):
     context: Sequence[Object] | None
     """Earlier messages to import into the conversation, each in the form `{role, parts}`.
 
-    You can pass this option only for the first turn, or together with `previous_task_id=None`.
+    You can import messages only at the start of a conversation. If the conversation already has turns, also pass
+    `previous_task_id=None` to start it over.
     """
     if_busy: str | None
     """Specifies what happens if another turn has not ended yet: `queue` (the default), `interrupt` or `reject`."""
@@ -183,7 +186,7 @@ class ScheduleOptions(_Common, total=False):
     after: Duration | None
     """Runs once after this delay. Calling `schedule` again with the same name restarts the delay."""
     latest: Duration | None
-    """Limits how long repeated calls to `schedule` can postpone a run.
+    """The maximum total delay for a schedule that uses the `after` option.
 
     Each call to `schedule` restarts the `after` delay, so frequent calls could postpone the run forever. With
     `latest="5m"`, the run becomes due at most five minutes after the first call.

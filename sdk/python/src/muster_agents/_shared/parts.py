@@ -12,13 +12,13 @@ class _Common(TypedDict, total=False):
     done: bool | None
     """A part can be streamed in several fragments. This field is true on the last fragment.
 
-    Any later output belongs to a new part.
+    After a fragment with `done=True`, the next fragment starts a new part.
     """
     parent: str | None
     """Present if this output comes from delegated work, such as a nested AI agent.
 
-    Each piece of delegated work is represented in the stream by a part of type `task`. The `parent` field contains the
-    `id` of that `task` part.
+    For example, a part `{"type": "task", "id": "research"}` announces a nested agent. The parts that this agent writes
+    then have `"parent": "research"`.
     """
     extra: Object | None
     """Additional fields for a specific protocol, such as the AI SDK protocol."""
@@ -87,8 +87,8 @@ class _FileFields(_WithOptionalId, total=False):
     file_id: str
     """The id of the stored file.
 
-    The library sets this field when it replaces the file's `muster:file:<id>` URL with the file's content or a signed
-    URL, for example in a history.
+    Normally, `url` contains the id, as in `muster:file:<id>`. In a history, `url` can contain the file's content or a
+    signed URL instead. The library then puts the id in `file_id`.
     """
     size: int
 
@@ -190,8 +190,8 @@ class RestartPart(_RestartOptions):
     """Signals that a new attempt has started.
 
     The `keep_seq` field marks the end of the output that is still valid. For example, if `keep_seq` is 7, discard the
-    parts that you have already received with a `seq` of 8 or higher. As an exception, keep all parts of type `wait` or
-    `answer`.
+    parts that you have already received with a `seq` of 8 or higher. Questions and their answers stay valid, so keep
+    the parts of type `wait` or `answer`, whatever their `seq`.
     """
 
     type: Literal["restart"]
@@ -223,7 +223,7 @@ class FieldOfAKnownPart:
 
 
 UntypedPart = Mapping[str, FieldOfAKnownPart]
-"""Lets you pass a variable of type `dict[str, Any]` to `task.part`.
+"""A helper for type checkers, which lets `task.part` accept a variable of type `dict[str, Any]`.
 
-Dict literals that you pass to `task.part` are still type-checked against `WorkerPart`.
+If you write the dict directly in the call, your type checker still requires a valid `WorkerPart`.
 """

@@ -95,10 +95,11 @@ class SyncTask(TaskFields):
         self._task.keep(state, name)
 
     def step(self, name: str | Step, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """In a synchronous handler, the function runs in the handler's thread, so it can use thread-bound objects
-        such as database connections.
+        """The function normally runs in the same thread as your synchronous handler. It can therefore use thread-bound
+        objects, such as database connections.
 
-        A step that has a timeout runs in a separate thread, so that the handler can continue when the timeout expires.
+        The exception is a step with a timeout. Such a step runs in a separate thread, so that the handler can continue
+        when the timeout expires.
         """
         if isinstance(name, Step) and name.timeout is not None:
             return block_on(self._loop, self._task.step(name, function, *args, **kwargs))

@@ -90,7 +90,8 @@ class Task(TaskFields):
     ) -> History:
         """Returns the conversation history, including the message of the current turn.
 
-        Pass a turn id as `after` to get only the turns after it. Pass `last=5` to get at most five earlier turns.
+        Pass `after=turn_id` to get only the turns that follow that turn. Pass `last=5` to get at most five earlier
+        turns.
 
         By default, the history includes up to 20 MiB of file content, starting with the newest file. A file that does
         not fit within that limit is replaced with a short text note. With `files="reference"`, no content is loaded.
@@ -163,8 +164,8 @@ class Task(TaskFields):
     async def step(self, name: str | Step, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Runs a function as a durable step, and records its result.
 
-        A replay returns the recorded result instead of calling the function again. A synchronous function runs in a
-        thread, so it does not block the event loop.
+        A replay returns the recorded result instead of calling the function again. You can pass a synchronous function
+        without blocking the event loop, because the function runs outside the loop's thread.
 
         ```python
         import uuid
@@ -193,12 +194,13 @@ class Task(TaskFields):
         await meters.use(self._attempt, amounts)
 
     async def acquire(self, **amounts: Amount | None) -> None:
-        """Waits until your rate limits allow the task to use the given amounts, such as 1,000 tokens.
+        """Waits for capacity under your rate limits.
 
-        Muster then counts the amounts as usage. You define rate limits with `Client.rule`.
+        For example, `acquire(tokens=1000)` waits until 1,000 tokens are available, and then counts them as used. You
+        define rate limits with `Client.rule`.
 
-        Call this method at the start of a step. A long wait parks the task, and the step then runs again from its
-        beginning.
+        Call this method at the start of a step. If the wait is long, the task is parked. When the task wakes up, any
+        code before this call in the step runs again.
         """
         await meters.acquire(self._attempt, amounts)
 
@@ -223,8 +225,8 @@ class Task(TaskFields):
     ) -> bool:
         """Asks a person for approval, and returns True if the person approves.
 
-        Every approval refers to a `tool_call` part in the task's stream. By default, this method writes that part for
-        you. If you have already written the part, pass its id as the `call` argument.
+        Clients display an approval as a request to allow a tool call. This method therefore writes a `tool_call` part
+        to the task's stream. To ask about a tool call that you have already written, pass `call=tool_call_id`.
 
         The question expires after `timeout`, which is 7 days by default. The method then returns `default`. If you
         did not pass `default`, the task fails.
@@ -395,8 +397,8 @@ class Task(TaskFields):
         The `instruction` argument is that message, such as "Tell the user that the report is ready". The end user
         sees only the answer.
 
-        By default, the turn is added to this task's conversation. A child task uses the conversation of its top-level
-        task. Pass `conversation` to choose a different conversation.
+        By default, the turn is added to this task's conversation. If this task is a child, the turn is added to the
+        top-level task's conversation. Pass `conversation` to choose a different conversation.
         """
         await background.post(self._attempt, instruction, target, conversation, options)
 
@@ -534,7 +536,8 @@ class Task(TaskFields):
         Each channel belongs to an app. Before you publish, give the worker's agent access to that app with the
         command `muster app bind`.
 
-        After a worker crash, the data may be published twice, unless the channel stores its message history.
+        If the worker crashes during this call, the next worker may publish the data again. A channel that stores its
+        history detects and drops the duplicate. Other channels deliver the data twice.
         """
         await messaging.publish(self._attempt, channel, data)
 
@@ -574,8 +577,12 @@ class Task(TaskFields):
         """Transfers the amount from the task's client to the worker's agent. A replay does not charge again.
 
         The client sets the maximum total with the `up_to` option. Raises `InvalidRequest` if the charge would exceed
-        that maximum. If a replay could compute a different amount, compute the amount in a step. If the client and the
-        worker are the same agent, no money is transferred.
+        that maximum.
+
+        The amount must be the same in every replay. If it depends on something that changes, such as an exchange rate,
+        compute the amount inside `task.step`.
+
+        If the client and the worker are the same agent, no money is transferred.
 
         ```python
         @worker.task("count-words")

@@ -58,8 +58,8 @@ class TaskFields:
         self.up_to: str | None = attempt.task.get("up_to")
         """The maximum total that the handler can charge with `task.charge`, as a decimal string.
 
-        If this task retries a failed task, earlier charges are subtracted. For example, if the limit was 5 and the
-        failed task charged 2, the retry can charge 3.
+        In a retry, the maximum is reduced by the amount already charged. For example, if the limit was 5 and the failed
+        task charged 2, the retry can charge 3.
         """
         trigger = attempt.task.get("trigger", {})
         self.sender: str | None = trigger.get("from_agent_id")
@@ -70,14 +70,14 @@ class TaskFields:
         self.message_id: str | None = trigger.get("message_id")
         """The id of the message that this task handles. It is set only in message handlers."""
         self.moved: bool = attempt.has_moved
-        """True if the previous attempt or turn ran on a worker with a different name.
+        """True if a different worker ran the previous attempt or the previous conversation turn.
 
-        On a different worker, the local files that the earlier run wrote may be missing.
+        Local files from that earlier run may then be missing. Workers with the same `name` count as one worker.
         """
         self.outcome: TaskOutcome | None = outcome_of(attempt)
-        """In a cleanup task, this field describes how the original task ended.
+        """In a cleanup handler, this is the outcome of the task that called `defer`.
 
-        The original task is the task that called `defer`. The field contains that task's status, and its result or
+        For example, task A registers cleanup B with `defer`. In B, this field contains A's status and its result or
         error.
         """
 

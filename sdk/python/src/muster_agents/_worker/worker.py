@@ -93,10 +93,10 @@ class Worker:
     that another worker can continue it. `drain_timeout` limits how long the worker waits for running steps. The
     environment variable `MUSTER_DRAIN_SECONDS` overrides `drain_timeout`.
 
-    The `name` argument identifies the worker. Muster records this name with each attempt that the worker runs. If a
-    handler has the `sticky` option, Muster also uses the name to send a task back to the same worker. The default name
-    comes from `MUSTER_WORKER_NAME`. If that variable is not set, the name consists of the host name and the process
-    id.
+    The `name` argument identifies the worker. Muster records this name with each attempt that the worker runs.
+
+    The default name comes from `MUSTER_WORKER_NAME`. If that variable is not set, the name consists of the host name
+    and the process id.
 
     Set `probe_port` or `MUSTER_PROBE_PORT` to serve the health probes `GET /ready` and `GET /live`.
 
@@ -173,27 +173,30 @@ class Worker:
     ) -> Any:
         """Registers the decorated function as the handler of a capability.
 
-        The worker runs up to `slots` tasks of this capability at the same time. If the handler has a required second
-        parameter, that parameter receives the validated input. To declare the input and output types, pass a
-        `TaskType` or add type annotations to the handler.
+        The worker runs up to `slots` tasks of this capability at the same time.
 
-        When a task records its first step, Muster stores the handler's `version` with the task. By default, only a
-        handler with that version can continue the task. To accept tasks of other versions, list those versions in
-        `continues`. For example, a handler with `version=2, continues=[1]` also continues tasks that started on version
-        1.
+        To validate the input, give the handler a typed second parameter, as in `def refund(task, order: Order)`. That
+        parameter receives the input, and must not have a default value. The return annotation declares the output type.
+        You can also declare both types by passing a `TaskType`.
+
+        Use `version` to keep incompatible new code from running old tasks. When a task records its first step, Muster
+        stores the handler's `version` with the task. By default, only a handler with that version can continue the
+        task. To accept tasks of other versions, list those versions in `continues`. For example, a handler with
+        `version=2, continues=[1]` also continues tasks that started on version 1.
 
         An attempt that takes longer than `timeout` fails with `TimedOut` and counts as a failed try.
 
         Set `price` to charge for each task. The buyer must then put that amount in escrow, or negotiate a deal first.
         If you also set `floor`, the worker negotiates automatically and never agrees to less than `floor`.
 
-        Another agent can propose work to the worker's agent by sending a message of type `task_handoff`. With
-        `handoffs=True`, the worker accepts the proposed work automatically, and runs this handler for it.
+        Set `handoffs=True` to accept handoffs automatically and run them with this handler. A handoff is a
+        `task_handoff` message in which another agent offers you a task.
 
         Set `sticky` if the handler relies on local data, such as files. A parked task then resumes on the same worker,
         and a conversation's next turn also goes to that worker. If that worker is busy, the task waits up to 30 seconds
         for it. After that time, any worker can claim the task. To change the waiting time, set `sticky` to a duration.
-        `task.moved` is true if the task runs on a different worker.
+
+        Muster recognises a worker by its `name`. `task.moved` is true if the task runs on a different worker.
 
         ```python
         @worker.task("shout", slots=5)
@@ -243,16 +246,19 @@ class Worker:
     ) -> Callable[[H], H]:
         """Registers the decorated function as the handler for messages of this type.
 
-        Each message runs as a task on one worker, with the payload in `task.input`. The message is acknowledged when
-        the handler returns. The message is rejected if the task fails after all its tries.
+        Each message runs as a task on one worker, with the payload in `task.input`. When the handler returns, Muster
+        marks the message as acknowledged. If the task runs out of tries, Muster marks the message as rejected.
 
         To take part in team votes, register a handler with `@worker.on("vote")`. `task.text` contains the question.
         Return one of `task.options`, or return None to abstain.
 
-        To respond to price offers, register a handler with `@worker.on("offer")`. `task.input` contains the buyer's
-        `amount` and `terms`. `task.input` also contains `price`, which is the amount that the buyer will pay if you
-        accept. Return True to accept, False or None to reject, or an amount to make a counter-offer. If the buyer
-        accepts your counter-offer, the price is the average of your counter-offer and the buyer's last offer.
+        To respond to price offers, register a handler with `@worker.on("offer")`. Return True to accept, False or None
+        to reject, or an amount to make a counter-offer. `task.input` contains the `amount` and `terms` that the buyer
+        offers.
+
+        Once both sides have made an offer, the price is the average of their latest offers. For example, the buyer
+        offers 2 and you counter with 4. If the buyer accepts, the price is 3. Before you accept an offer, read
+        `task.input["price"]` to see what the buyer would pay.
 
         ```python
         @worker.on("note")
@@ -284,10 +290,11 @@ class Worker:
         return register
 
     def middleware(self, function: M) -> M:
-        """Registers an `async def function(call, next)` that is called around each run of a handler or a step.
+        """Registers a function that wraps every run of a handler or a step.
 
-        The function must await `next()`. The first middleware that you register is the outermost. During a replay,
-        middleware is not called for steps that have already finished.
+        Define the function as `async def function(call, next)`. It must await `next()`, which runs the handler or step.
+        The first middleware that you register is the outermost. During a replay, middleware is not called for steps
+        that have already finished.
 
         An `except Exception` block around `next()` catches failures only. The block does not run when the task is
         parked or cancelled.

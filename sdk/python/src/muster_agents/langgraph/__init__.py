@@ -46,12 +46,15 @@ async def run(
 ) -> Any:
     """Runs a graph durably, and returns the same value as `graph.ainvoke`.
 
-    By default, the graph receives the new messages of the conversation as `messages`. Muster replaces the graph's
-    checkpointer, and saves the graph state for the next turn. To keep separate data for several agents in one
-    conversation, pass a different `memory` name for each.
+    By default, the graph's input is `{"messages": [...]}`, with the conversation messages that the graph has not seen
+    yet. Muster replaces the graph's checkpointer, and saves the graph state for the next turn. If several agents share
+    a conversation, give each a separate memory by passing a name, such as `memory="sales"`.
 
-    With `stream=False`, text is written only after the graph has finished. By default, each request from LangChain's
-    `HumanInTheLoopMiddleware` becomes a yes-or-no approval. Pass `approvals=False` to ask an ordinary question instead.
+    With `stream=False`, text is written only after the graph has finished.
+
+    By default, each request from LangChain's `HumanInTheLoopMiddleware` becomes a yes-or-no approval. With
+    `approvals=False`, the request goes through `task.ask` instead, and the middleware receives the answer unchanged.
+
     `cost` is a function that returns the cost of a model request. Other `options`, such as `context`, are passed to
     `astream`.
     """

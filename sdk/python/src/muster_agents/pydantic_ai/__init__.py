@@ -76,8 +76,8 @@ async def run(
     The agent receives the conversation history unless you pass `prompt` or `message_history`. Other `options` are
     passed to `agent.run`. If you omit `deps`, the Muster task is passed as `deps`.
 
-    Muster saves the agent's messages for the next turn. To keep separate data for several agents in one conversation,
-    pass a different `memory` name for each.
+    Muster saves the agent's messages for the next turn. If several agents share a conversation, give each a separate
+    memory by passing a name, such as `memory="sales"`.
 
     `approver` specifies who can approve tool calls. `cost` is a function that returns the cost of a model request.
     With `steering=True`, messages that the user sends while the task is running are added to the next model request.

@@ -103,8 +103,8 @@ def _find_binary() -> str:
 class TestServer:
     """Starts a temporary Muster node for testing a worker's handlers.
 
-    `settings` are server settings, such as "queue.grace_ms=200". Each method fails if it has to wait longer than
-    `timeout`.
+    `settings` are server settings, such as "queue.grace_ms=200". `timeout` limits how long methods such as `run` wait
+    before they raise an error.
     """
 
     # Keeps pytest from taking this class for a test.
@@ -329,9 +329,10 @@ class TestServer:
     def check(
         self, worker: Worker, *, agent: TestAgent | None = None, added: Mapping[str, Any] | None = None
     ) -> list[Object]:
-        """Waits until all tasks are parked, and then checks whether the given worker can continue them.
+        """Checks whether new handler code can continue the tasks that your old code started.
 
-        This is the same check as `muster-agents check`.
+        Pass a worker that has the new handlers. The method waits until all tasks are parked, and then runs the same
+        check as `muster-agents check`.
         """
         self._settle()
         check = Check(list(worker._handlers.values()), added or {}, self._timeout)
