@@ -66,9 +66,10 @@ export interface RunOptions {
 export type Input =
   { prompt?: string | ai.ModelMessage[]; messages?: never } | { messages: ai.ModelMessage[]; prompt?: never };
 
+// `tools`, `runtimeContext` and `output` are explicit, because TypeScript cannot infer type parameters through `Omit`.
 /**
- * The settings of `streamText`. The fields `tools`, `runtimeContext` and `output` are declared explicitly, because
- * TypeScript cannot infer type parameters through `Omit`.
+ * The settings that you can pass to `run` in place of an agent. They are the settings of the AI SDK's `streamText`
+ * function, except for those listed in `Refused`.
  */
 export type StreamTextSettings<TOOLS extends ai.ToolSet, CONTEXT extends Context, OUTPUT extends Output> = Input & {
   tools?: TOOLS;
@@ -148,8 +149,7 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
 }
 
 /**
- * Returns the current task. Call this function inside a tool, or in other code of an agent that you started with
- * `run()`.
+ * Returns the task that you passed to `run()`. Call this function from the AI agent's code, for example inside a tool.
  */
 export function currentTask<Input = Json>(): WorkerTask<Input> {
   const task = currentRun.getStore()?.task;

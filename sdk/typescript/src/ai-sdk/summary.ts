@@ -13,9 +13,11 @@ export interface SummaryOptions {
   /** The conversation is summarised when it has more than this number of turns. The default is 12. */
   afterTurns?: number;
   /**
-   * The number of recent turns to keep unsummarised, including the current turn. The default is 3. With `keepTurns: 1`,
-   * the library inserts the summary into the user's current message. Any code that inspects that message, such as a
-   * moderation filter, therefore sees the summary too.
+   * The number of recent turns to keep unsummarised, including the current turn. The default is 3.
+   *
+   * The library adds the summary to the start of the oldest remaining user message. With `keepTurns: 1`, only the
+   * current message remains, so the summary goes there. If a moderation filter checks that message, the filter sees the
+   * summary too.
    */
   keepTurns?: number;
   /**

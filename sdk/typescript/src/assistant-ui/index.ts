@@ -11,8 +11,8 @@ import { attachmentAdapter } from "./attachments.js";
 import { Thread } from "./thread.js";
 
 /**
- * The options of `useMusterRuntime`. Muster does not support the `joinStrategy` option of assistant-ui. After a worker
- * crash, the next worker can restart the answer, and `joinStrategy` would leave the discarded text on screen.
+ * The options of `useMusterRuntime`. Muster does not support the `joinStrategy` option of assistant-ui. With that
+ * option, a crashed worker's unfinished text would stay on screen after the next worker restarts the answer.
  */
 export interface MusterRuntimeOptions
   extends Omit<UseAgUiRuntimeOptions, "agent" | "joinStrategy" | "resumeTranscript"> {

@@ -21,8 +21,8 @@ interface ParkedTask {
 }
 
 /**
- * One result of `TestServer.check`. The result identifies a parked task, and reports whether the worker that you passed
- * to `check` can continue that task.
+ * One result of `TestServer.check`. The result identifies a parked task, and reports whether your new handler code can
+ * resume that task.
  */
 export type CheckedTask = ParkedTask & Finding;
 

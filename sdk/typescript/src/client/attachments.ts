@@ -16,9 +16,12 @@ const FETCHED_TYPE = /^(image\/(png|jpe?g|gif|webp|\*)|application\/pdf|audio\/|
 /** Specifies how stored files appear in a history. */
 export interface HistoryFiles {
   /**
-   * With `content` (the default), the history includes up to 20 MiB of file content, starting with the newest file. A
-   * file that does not fit within that limit is replaced with a short text note. With `reference`, no content is
-   * loaded. With `url`, images, PDFs and audio files are included as signed URLs. The model provider downloads the
+   * Specifies how the history includes files. The default value, "content", loads up to 20 MiB of files, newest first.
+   * A file that does not fit is replaced with a short text note.
+   *
+   * With `files: "reference"`, no file content is loaded.
+   *
+   * With `files: "url"`, images, PDFs and audio files are included as signed URLs. The model provider downloads the
    * files from those URLs, so it must be able to reach your Muster server.
    */
   files?: "content" | "reference" | "url" | undefined;

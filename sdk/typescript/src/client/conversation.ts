@@ -29,9 +29,9 @@ export class Conversation {
   /**
    * Sends a message as a new turn, and returns the handle of that turn's task.
    *
-   * The message can be a string or an object with a `parts` list. If `target` was created with `taskType`, pass a value
-   * that matches its input schema. If you omit `target`, the message goes to the same capability or agent as the
-   * previous turn.
+   * The message can be a string or an object with a `parts` list. If the `target` option is a `TaskType`, the message
+   * must instead match that type's input schema. If you omit `target`, the message goes to the same capability or agent
+   * as the previous turn.
    */
   send<In extends Schema, Out extends Schema>(
     input: Accepted<In>,
@@ -104,8 +104,8 @@ export class Conversation {
   }
 
   /**
-   * Cancels all unfinished turns. Pass `descendants: true` to also cancel background tasks, including the tasks that
-   * finished turns left running.
+   * Cancels all unfinished turns. Pass `descendants: true` to also cancel all background tasks in the conversation. A
+   * background task is then cancelled even if the turn that started it has ended.
    */
   async stop({ descendants }: { descendants?: boolean } = {}): Promise<void> {
     await this.#api.request("POST", this.#path("/stop"), { descendants });

@@ -14,8 +14,8 @@ export interface HistoryMessage {
   parts: Part[];
   /**
    * True if this message may have caused a turn to fail, for example because the model rejected an attached file.
-   * Sending the same message to the model again could make later turns fail too. Methods such as `History.openai`
-   * therefore omit the message's files, and shorten its text if the text is long.
+   * Sending the same message to the model again could make later turns fail too. To prevent this, methods such as
+   * `History.openai` omit the files of a suspect message. They also shorten long text in that message.
    */
   suspect?: boolean;
 }

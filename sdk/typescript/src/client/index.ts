@@ -257,8 +257,8 @@ export class Client {
   }
 
   /**
-   * Creates or replaces a schedule, and returns the schedule with its upcoming run times (`next_times`). If you replace
-   * a schedule and keep the same timing options, the time of the next run stays the same.
+   * Creates or replaces a schedule, and returns the schedule with its upcoming run times (`next_times`). Replacing a
+   * repeating schedule does not move its next run, unless you change a timing option such as `cron`.
    *
    * If you pass `conversation`, each run adds a turn to that conversation. The input becomes the turn's message. The
    * end user sees the answer, but not the message.
@@ -319,8 +319,8 @@ export class Client {
 
   /**
    * Returns usage totals for the account that owns this client. Each total has the form `{at, value, amounts}`. The
-   * `amounts` field contains the usage, and the `at` field is the start of the period. If you group by a tag such as
-   * `org`, the `value` field contains that tag's value, such as "acme".
+   * `amounts` field contains the usage. If you group by hour or by day, the `at` field is the start of that hour or
+   * day. If you group by a tag such as `org`, the `value` field contains that tag's value, such as "acme".
    */
   usage(query: UsageQuery = {}): Promise<UsageSum[]> {
     return usageSums(this.#api, query);

@@ -85,8 +85,8 @@ interface CommonOptions {
   tags?: Maybe<Tags>;
   /**
    * The number of failed attempts after which the task fails. An attempt fails if the handler throws an error or the
-   * worker dies. By default, a task has three tries, and gets all three back whenever a step completes. If you set
-   * `tries_max`, the limit applies to the whole life of the task instead.
+   * worker dies. By default, the limit is three, and the count of failures resets to zero whenever a step completes. If
+   * you set `tries_max`, completing a step does not reset the count.
    */
   tries_max?: Maybe<number>;
   /** The maximum usage of the task, as in `{"cost": "0.50"}`. The task and all its descendants share this budget. */
@@ -94,9 +94,9 @@ interface CommonOptions {
   /** Specifies whether the task waits, fails or asks for approval when its `budget` is spent. The default is `fail`. */
   if_spent?: Maybe<OneOf<"wait" | "fail" | "ask">>;
   /**
-   * Lets the end user approve budget increases up to this total, as in `{"cost": "2.00"}`. With `if_spent: "ask"`, a
-   * task requests a budget increase when its budget runs out. If the new budget would exceed `user_budget_max`, only
-   * your staff can approve the request.
+   * The largest budget that the end user can approve. Use this option with `if_spent: "ask"`, which makes a task ask
+   * for more when its budget runs out. For example, `{"cost": "2.00"}` lets the end user raise the budget to at most
+   * 2.00. Only your staff can approve a larger budget.
    */
   user_budget_max?: Maybe<Amounts>;
 }
@@ -122,8 +122,9 @@ export interface TaskOptions extends CommonOptions {
 /** The options of a conversation turn. The option names are the same as in the REST API. */
 export interface TurnOptions extends CommonOptions {
   /**
-   * Earlier messages to import into the conversation, each in the form `{role, parts}`. You can use this option only in
-   * the first turn of a conversation, or when you start over with `previous_task_id: null`.
+   * Earlier messages to import into the conversation, each in the form `{role, parts}`. Only the first turn of a
+   * conversation accepts this option. A turn with `previous_task_id: null` starts the conversation over, so it also
+   * counts as a first turn.
    */
   context?: Maybe<readonly object[]>;
   /** The files to attach to the message. */

@@ -9,11 +9,11 @@ type Common = {
   /**
    * A part can be streamed in several fragments. This field is true on the last fragment.
    *
-   * Any later output belongs to a new part.
+   * The next fragment then starts a new part.
    */
   done?: boolean | undefined;
   /**
-   * Identifies the nested AI agent or other delegated work that produced this output. For example, a nested agent
+   * If this output comes from delegated work, this field contains the id of that work. For example, a nested agent
    * appears in the stream as the part `{ type: "task", id: "research" }`. The parts that this agent writes then have
    * `parent: "research"`.
    */
@@ -54,9 +54,8 @@ export type FilePart = Common & {
   url: string;
   media_type: string;
   /**
-   * The id of the stored file. Normally, the `url` field contains the id, as in `muster:file:<id>`. When you load a
-   * conversation history, the library can replace `url` with the file's content or with a signed URL. In that case,
-   * read the id from `file_id`.
+   * The id of the stored file. The library sets this field when it loads a file for a conversation history. The `url`
+   * field then contains the file's content or a signed URL, instead of the usual `muster:file:<id>`.
    */
   file_id?: string | undefined;
   size?: number | undefined;
@@ -72,7 +71,10 @@ export type TaskPart = Common & { type: "task"; id: string; status?: string; tas
 export type MessagePart = Common & { type: "message"; id: string; text: string };
 /** An event in the format of one specific protocol, such as AG-UI. */
 export type RawPart = Common & { type: "raw"; protocol: string; event: Json };
-/** Marks a checkpoint from which any worker can continue the task. `task.step` writes this part. */
+/**
+ * Marks the point in the stream at which a step finished. If the worker dies later, another worker can continue the
+ * output from this point. `task.step` writes this part.
+ */
 export type StepPart = Common & { type: "step" };
 /** Lists the questions that the task is now waiting on. Only the server writes this part. */
 export type WaitPart = Common & { type: "wait"; questions: Question[]; expires_at: string };

@@ -16,8 +16,8 @@ export interface RuleLimits {
   open?: number;
   /**
    * The total amount that the matching tasks can use in each period, as in `{"tokens": 100000}`. Set the period with
-   * the `every` or `every_ms` option. To limit how many tasks can start in each period, set a limit named `tasks`, as
-   * in `{"tasks": 100}`.
+   * the `every` or `every_ms` option. You can also limit the number of tasks. For example, `{"tasks": 100}` lets 100
+   * tasks start in each period.
    */
   use?: Amounts;
 }
@@ -43,11 +43,11 @@ export interface Rule extends RuleLimits {
   /** The time zone that determines when a day or month starts, such as `Europe/Berlin`. */
   time_zone?: string;
   /**
-   * Specifies what tasks do after they have used up the amount that the rule allows for the period. Tasks can wait,
-   * fail, or ask for approval to use more.
+   * Specifies what happens when tasks reach the rule's usage limit, such as 1,000 tokens per day. Tasks can wait, fail,
+   * or ask for approval to use more.
    *
-   * A rule that has the `then` option is a budget. Without this option, the rule is a rate limit, which only slows
-   * tasks down.
+   * If you set this option, the rule acts as a shared budget for the matching tasks. If you omit it, the rule is a rate
+   * limit, which only slows tasks down.
    */
   then?: "wait" | "fail" | "ask";
   /**

@@ -38,7 +38,7 @@ export interface ScheduleTerms extends Omit<TaskOptions, "files" | "key" | "pare
   /** Runs once after this delay. Calling `schedule` again with the same name restarts the delay. */
   after_ms?: number | undefined;
   /**
-   * The longest time for which a run can be postponed. Each call to `schedule` restarts the `after_ms` delay, so
+   * Use this option with `after_ms` to limit the total delay. Each call to `schedule` restarts the `after_ms` timer, so
    * frequent calls could postpone the run forever. With `latest_ms: 60_000`, the run becomes due at most one minute
    * after the first call.
    */
@@ -92,8 +92,8 @@ export interface ScheduleView extends Fields {
   /** The times of up to three upcoming runs. The list is empty while the schedule is paused. */
   next_times: string[];
   /**
-   * The latest time to which you can postpone the run by calling `schedule` again. Muster calculates this time from the
-   * `latest_ms` option.
+   * The run becomes due by this time at the latest, even if you keep calling `schedule` to postpone it. Muster
+   * calculates this time from the `latest_ms` option.
    */
   latest_at?: string | null;
   /** The last ten runs, newest first. */

@@ -168,9 +168,9 @@ export class TaskHandle<Output = Json> {
   }
 
   /**
-   * Sends a steering message, which is additional user input for a running task. However, if the handler is waiting for
-   * an answer to `task.ask`, Muster uses the text as that answer instead. If several questions are open, the text
-   * answers the first question.
+   * Sends a steering message, which is additional user input for a running task. There is one exception: if a question
+   * from `task.ask` is still open, the text becomes the answer to that question. If several questions are open, the
+   * text answers the first question.
    */
   async send(text: string): Promise<void> {
     await this.#api.request("POST", `${this.#path}/messages`, { content: text, idempotency_key: randomKey() });
@@ -185,9 +185,9 @@ export class TaskHandle<Output = Json> {
   }
 
   /**
-   * Cancels the task and its unfinished child tasks. Pass `descendants: true` to also cancel the tasks that completed
-   * children left running. For example, suppose that a child starts task B with `task.start` and then completes. B is
-   * cancelled only if you pass `descendants: true`.
+   * Cancels the task and its unfinished child tasks. A child that has already completed may have started background
+   * tasks with `task.start`. By default, those background tasks keep running. Pass `descendants: true` to cancel them
+   * too.
    */
   async cancel({ descendants }: { descendants?: boolean } = {}): Promise<void> {
     await this.#api.request("POST", `${this.#path}/cancel`, { descendants, idempotency_key: randomKey() });

@@ -23,8 +23,8 @@ export interface UsageQuery {
 }
 
 /**
- * The usage total for one group of tasks. The `at` field is the start of the period. If you group by a tag such as
- * `org`, the `value` field contains that tag's value, such as "acme".
+ * The usage total for one group of tasks. If you group by hour or by day, the `at` field is the start of that hour or
+ * day. If you group by a tag such as `org`, the `value` field contains that tag's value, such as "acme".
  */
 export interface UsageSum {
   at: string | null;

@@ -32,8 +32,8 @@ export interface Question extends Fields {
 export interface OpenQuestion extends Question {
   to: "owner";
   /**
-   * The id of the task that asked the question. The fields `capability`, `external_client`, `tags` and `created_at`
-   * also describe the task, not the question.
+   * The id of the task that asked the question. The fields `capability`, `external_client`, `tags` and `created_at` are
+   * copied from that task.
    */
   task_id: string;
   capability: string;
@@ -114,8 +114,8 @@ export interface TaskView {
   trigger?: { from_agent_id: string; message_id?: string | null; expires_at: string };
   questions?: Question[];
   /**
-   * This field is set only in a cleanup task. If task A registered the cleanup with `task.defer`, the field describes
-   * how A ended. Only the worker that runs the cleanup receives `output` and `error`.
+   * Tells a cleanup task how the original task ended. The original task is the one that called `task.defer`. Only
+   * cleanup tasks have this field. Only the worker that runs the cleanup receives `output` and `error`.
    */
   outcome?: { task_id: string; status: "completed" | "failed" | "cancelled"; output?: unknown; error?: unknown };
 }

@@ -41,15 +41,16 @@ export interface AgentOptions {
    */
   raw?: boolean;
   /**
-   * The name of the instance that handles tasks and notifications. A host connects with an agent key, and Muster passes
-   * that agent's tasks and notifications to a single instance. For example, with `marketplace: "desk"`, the instance
-   * named "desk" receives them in its `onTask` and `onNotice` hooks. If the class defines either hook, the instance
-   * name defaults to "default". Pass `false` to receive no tasks or notifications.
+   * The name of the instance that handles tasks and notifications. Muster addresses these to the host's agent account,
+   * so you choose one instance to receive them all. For example, with `marketplace: "desk"`, the instance named "desk"
+   * receives them in its `onTask` and `onNotice` hooks. If you define either hook but omit this option, Muster uses the
+   * instance named "default". Pass `false` to receive no tasks or notifications.
    */
   marketplace?: string | boolean;
   /**
-   * The maximum number of tasks that the instance claims from capability queues and runs at once. Further tasks stay
-   * queued. The default is 10. With 0, `onTask` receives only the tasks that are addressed directly to this agent.
+   * Limits how many tasks from capability queues the instance runs at once. Further tasks stay queued. The default
+   * is 10. With `taskSlots: 0`, the instance takes no tasks from queues. It still receives tasks that clients send
+   * directly to the host's agent.
    */
   taskSlots?: number;
   /** Whether the instance name is sent to clients when they connect. The default is true. */
@@ -104,8 +105,8 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   }
 
   /**
-   * Aborted when the instance is unloaded from memory or moves to another host process. After that, Muster ignores all
-   * writes and messages from this object.
+   * Aborted when the instance is unloaded from memory or moves to another host process. Your code may still be running
+   * in the old copy of the instance, but Muster ignores that copy's writes and messages.
    */
   get signal(): AbortSignal {
     return this.#instance.signal;
@@ -206,9 +207,9 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   onTask?(task: Task): unknown;
 
   /**
-   * Called when Muster sends a notification, for example about a new mailbox message. The hook receives the
-   * notifications for the agent whose key you passed to `host()`. If `event` is "new_message", Muster marks the message
-   * as acknowledged after this hook returns.
+   * Called when the host's agent account receives a notification, for example about a new mailbox message. The key that
+   * you pass to `host()` determines the account. If `event` is "new_message", Muster marks the message as acknowledged
+   * after this hook returns.
    */
   onNotice?(event: string, payload: unknown): void | Promise<void>;
 

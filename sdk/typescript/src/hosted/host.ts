@@ -44,8 +44,8 @@ export interface HostOptions {
   /** Additional values for `this.env` in every agent. */
   env?: object;
   /**
-   * The value that each instance's `onStart` hook receives by default. To start one instance with a different value,
-   * call `getAgentByName(env.Counter, name, { props })`.
+   * The default argument for the `onStart` hook of every instance. To start one instance with a different value, call
+   * `getAgentByName(env.Counter, name, { props })`.
    */
   props?: unknown;
   /**
@@ -207,8 +207,8 @@ function linkUrl(address: string): string {
 }
 
 /**
- * Connects to Muster and hosts the given classes. A process can also connect without hosting anything, in order to call
- * instances on other hosts. To do so, call `host()` with no arguments, and then use `getAgentByName`.
+ * Connects to Muster and hosts the given classes. If your process only needs to call instances that run elsewhere, call
+ * `host()` with no arguments. Then use `getAgentByName` to reach an instance.
  */
 export function host<C extends Classes>(classes: C = {} as C, options: HostOptions = {}): Host<C> {
   return new Host(classes, options);

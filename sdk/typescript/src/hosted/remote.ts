@@ -13,8 +13,8 @@ import { AskError, type Question, type Questions } from "./questions.js";
 import { retry, type RetryOptions } from "./retry.js";
 
 /**
- * The type that `getAgentByName` assumes if you do not specify the agent's class. This type allows any method name and
- * any arguments.
+ * The type of an agent whose class is unknown to TypeScript, as in `getAgentByName("Counter", name)`. This type allows
+ * any method name and any arguments.
  */
 type Untyped = Record<string, (...args: unknown[]) => unknown>;
 

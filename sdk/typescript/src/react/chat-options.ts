@@ -115,7 +115,8 @@ function transportOf<Message extends UIMessage>(client: UserClient): ChatTranspo
 
 /**
  * Returns the options that connect `useChat` to Muster. You can add your own options to the result. Call this function
- * on every render, and pass the result of `useChat` to `useLiveChat`.
+ * on every render, as in `const chat = useChat(chatOptions(client, { target, id }))`. Then call
+ * `useLiveChat(client, chat)` to keep the chat in sync.
  */
 export function chatOptions<Message extends UIMessage = UIMessage>(
   client: UserClient,

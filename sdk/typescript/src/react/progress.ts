@@ -8,8 +8,9 @@ import { type Chunk, Fold } from "./fold.js";
 export interface TaskProgress {
   id: string;
   /**
-   * The status of the task. A task that has started may still appear as `pending` until its first output arrives. After
-   * the first output, this field shows `in_progress` until the task ends, even while the task is parked.
+   * The status of the task. Until the first output arrives, the field may show `pending` even though the handler has
+   * started. After the first output, the field shows `in_progress` until the task ends. Parking the task does not
+   * change the value.
    */
   status: TaskStatus;
   /** The answer's text so far. */

@@ -154,9 +154,10 @@ export class Follower {
 }
 
 /**
- * Returns the live progress of a task. End users can watch only their own tasks and the descendants of those tasks. To
- * watch the task that writes an assistant message in `useChat`, call `useTask(client, message.id)`. The message and the
- * task have the same id.
+ * Returns the live progress of a task. End users can watch only their own tasks and the descendants of those tasks.
+ *
+ * In `useChat`, each assistant message has the same id as the task that writes it. To watch that task, call
+ * `useTask(client, message.id)`.
  */
 export function useTask(client: UserClient, id: string | null | undefined): LiveTask {
   const follow = useCallback(

@@ -61,9 +61,9 @@ export interface RunOptions extends SubmitOptions {
    */
   answers?: unknown[] | ((question: Question) => unknown);
   /**
-   * The events to send to the task, grouped by event name, as in `{ paid: [{ amount: 5 }] }`. Whenever the task or a
-   * child task waits for an event, the test server sends the next body from the list. If no body is left in the list,
-   * the handler's `task.receive` call times out.
+   * The events to send to the task, grouped by event name, as in `{ paid: [{ amount: 5 }] }`. Each list item is the
+   * body of one event. In this example, each call to `task.receive("paid")` receives the next item, even in a child
+   * task. If no item is left, the handler's `task.receive` call times out.
    */
   events?: Record<string, unknown[]>;
 }
@@ -201,8 +201,8 @@ export class TestServer {
   }
 
   /**
-   * Adds the amount to the balance of the test client. The agent that runs your handlers (`workerId`) receives the same
-   * amount. The worker agent needs money if your handlers submit child tasks that have a price.
+   * Adds money to two balances: the test client's and the default worker agent's. For example, `fund(10)` adds 10 to
+   * each. The worker agent needs money if your handlers pay for child tasks.
    */
   async fund(amount: Amount): Promise<void> {
     for (const id of [this.workerId, await ownId(this.#api)]) await this.#ledger.adjust(id, toMicros(amount));

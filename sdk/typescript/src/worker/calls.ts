@@ -29,8 +29,8 @@ const RECORD_CHARS = 600;
 /** The options of a child task. */
 export interface CallOptions extends TaskOptions {
   /**
-   * A name that you choose for this call, such as "translate-title". A replay uses this name to find the existing child
-   * task instead of creating a second child. If you omit `id`, the replay looks for a child with the same target and
+   * A name that you choose for this call, such as "translate-title". A replay finds the existing child task by this
+   * name, so the child is not created twice. If you omit `id`, the replay looks for a child with the same target and
    * input.
    */
   id?: string;

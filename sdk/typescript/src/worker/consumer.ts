@@ -59,8 +59,8 @@ export interface HandlerOptions {
    */
   slots?: number;
   /**
-   * The version of the handler. Use versions to keep incompatible code from replaying older tasks. For example, once a
-   * task has recorded a step on version 1, the task resumes only on version 1 handlers. To let version 2 resume the
+   * The version of the handler. Increase the version when your new code cannot replay existing tasks. For example, once
+   * a task has recorded a step on version 1, the task resumes only on version 1 handlers. To let version 2 resume the
    * task too, give the new handler the option `continues: [1]`.
    */
   version?: number;
@@ -74,9 +74,9 @@ export interface HandlerOptions {
   /**
    * Set this option if the handler relies on local data, such as files. A parked task then resumes on the same worker,
    * and a conversation's next turn also goes to that worker. If that worker is connected but busy, the task waits for
-   * it. With `sticky: true`, the wait lasts up to 30 seconds. To change the wait, pass a number of milliseconds (at
-   * most one hour). If the wait ends or the worker disconnects, any worker can claim the task. `task.moved` is true if
-   * the task runs on a different worker.
+   * it. With `sticky: true`, the task waits up to 30 seconds. For a different time limit, pass a number of milliseconds
+   * (at most one hour). Any worker can claim the task after that time, or as soon as the original worker disconnects.
+   * `task.moved` is true if the task runs on a different worker.
    */
   sticky?: boolean | number | undefined;
 }

@@ -71,8 +71,8 @@ export class ReplayDiverged extends Fatal {
 }
 
 /**
- * Signals that the task was parked or cancelled. After that, every task method throws this error, and the handler's
- * result is ignored.
+ * Tells a handler to stop, because its task was parked or cancelled. If the handler continues anyway, every task method
+ * throws this error again. The handler's return value is ignored.
  */
 export class Interrupted extends DOMException {
   constructor() {

@@ -36,8 +36,8 @@ export interface StepOptions {
   /**
    * Distinguishes steps that have the same name. For example, if you run one "send" step per order in parallel, pass
    * the order number as `id`. A replay then finds the right result for each step, even if the steps start in a
-   * different sequence. You can omit `id` if each step has different arguments that the library can compare, such as
-   * strings or numbers.
+   * different sequence. The library can also tell steps apart by simple arguments, such as strings and numbers. For
+   * example, `task.step("send", send, orderNumber)` needs no `id`.
    */
   id?: string | number;
   /** The previous name of a renamed step. A replay reuses a result that was recorded under that name. */

@@ -111,16 +111,17 @@ export interface WorkerTask<Input = Json> {
   /** The name of the schedule that started this task, and the scheduled start time. */
   scheduledBy: { name: string; dueAt: Date } | null;
   /**
-   * The id of the agent that submitted the task. In a `worker.on` handler, this field contains the id of the worker's
-   * own agent. To find out who sent the message, read `task.sender` instead.
+   * The id of the agent that submitted the task. Tasks for `worker.on` handlers are a special case: Muster creates them
+   * automatically, and sets this field to the id of the worker's own agent. To find out who sent the message, read
+   * `task.sender` instead.
    */
   client: string;
   /** The price that the client pays when the task completes, as a decimal string. */
   price: string | null;
   /**
-   * The maximum total that the handler can bill with `task.charge`, as a decimal string. In a retry, the maximum is
-   * reduced by the amount that the failed task already charged. For example, if the limit was 5 and the failed task
-   * charged 2, the retry can charge 3.
+   * The maximum total that the handler can bill with `task.charge`, as a decimal string. A task and its retries share
+   * one maximum. For example, suppose that the maximum is 5, and a task charges 2 and then fails. The retry can charge
+   * at most 3.
    */
   upTo: string | null;
   /**
@@ -133,18 +134,19 @@ export interface WorkerTask<Input = Json> {
   /** Aborted when the task is cancelled, parked or taken over by another worker. */
   signal: AbortSignal;
   /**
-   * The reason why `signal` was aborted, or null if it has not been aborted. Do not destructure this field at the start
-   * of the handler, because your copy would stay null.
+   * The reason why `signal` was aborted, or null if it has not been aborted. The value changes while the handler runs,
+   * so read `task.stopReason` each time you need it.
    */
   readonly stopReason: StopReason | null;
   /**
-   * True if the work has moved to a different worker since the previous attempt or conversation turn. Local files that
-   * the handler wrote earlier may then be missing. Muster tells workers apart by their `name` option.
+   * True if a different worker ran the previous attempt. In a new conversation turn, the value is true if a different
+   * worker ran the previous turn. Local files that the handler wrote earlier may then be missing. Muster tells workers
+   * apart by their `name` option.
    */
   moved: boolean;
   /**
-   * This field is set only in a cleanup task. If task A registered the cleanup with `task.defer`, the field contains
-   * the final status of A, together with A's result or error.
+   * Tells a cleanup task how the original task ended. The original task is the one that called `task.defer`. The field
+   * contains that task's final status, and its result or error. Outside a cleanup task, the field is null.
    */
   outcome: TaskOutcome | null;
   /** Appends text to the task's output stream. The call waits only if the send buffer is full. */
@@ -226,8 +228,8 @@ export interface WorkerTask<Input = Json> {
    */
   use: (amounts: UsedAmounts) => Promise<void>;
   /**
-   * Waits until your rate limits allow the task to use the given amounts, such as 1,000 tokens. Muster then counts the
-   * amounts as usage. You define rate limits with `Client.rule`.
+   * Waits for capacity under your rate limits. For example, `task.acquire({ tokens: 1000 })` waits until 1,000 tokens
+   * are available, and then counts them as used. You define rate limits with `Client.rule`.
    *
    * Call this method on the first line of a step. If the wait is long, Muster parks the task. When the task wakes up,
    * any code that precedes this call in the step runs again.
@@ -235,15 +237,16 @@ export interface WorkerTask<Input = Json> {
   acquire: (amounts: UsedAmounts) => Promise<void>;
   /**
    * Returns an abort signal for the current step. The returned signal is aborted when the step times out or
-   * `task.signal` is aborted. If the step competes with other operations in `task.race`, the signal is also aborted
-   * when another operation wins. Call this method inside a step.
+   * `task.signal` is aborted. Inside `task.race`, the signal is also aborted when the step loses the race. Call this
+   * method inside a step.
    */
   stepSignal: () => AbortSignal;
   /**
    * Asks a person for approval, and returns true if the person approves.
    *
-   * Each approval refers to a tool call in the task's stream. By default, this method writes a new `tool_call` part for
-   * that purpose. If you have already written the tool call yourself, pass its id, as in `{ call: "call_1" }`.
+   * Muster presents every approval as a request to allow a tool call. By default, this method therefore writes a
+   * `tool_call` part to the task's stream. If you have already written the tool call yourself, pass its id, as in
+   * `{ call: "call_1" }`.
    *
    * ```ts
    * worker.task("refund", async (task) => {
@@ -353,8 +356,8 @@ export interface WorkerTask<Input = Json> {
    * Starts a conversation turn with a message that is hidden from the end user. The `instruction` argument is that
    * message, such as "Tell the user that the report is ready". The end user sees only the answer.
    *
-   * By default, the turn is added to this task's conversation. A child task uses the conversation of its root task.
-   * Pass `conversation` to choose a different conversation.
+   * By default, the turn is added to this task's conversation. If you call this method in a child task, the method uses
+   * the root task's conversation. Pass `conversation` to choose a different conversation.
    */
   post: {
     <In extends Schema, Out extends Schema>(
@@ -364,8 +367,8 @@ export interface WorkerTask<Input = Json> {
     (instruction: unknown, options?: PostOptions & { target?: string }): Promise<void>;
   };
   /**
-   * Sets the title of this task's conversation. A child task uses the conversation of its root task. Surrounding
-   * whitespace is removed, and the title is truncated to 200 characters.
+   * Sets the title of this task's conversation. If you call this method in a child task, the method uses the root
+   * task's conversation. Surrounding whitespace is removed, and the title is truncated to 200 characters.
    */
   setTitle: (title: string) => Promise<void>;
   /**
@@ -455,10 +458,11 @@ export interface WorkerTask<Input = Json> {
    */
   send: (agent: AgentTarget, type: string, payload?: unknown) => Promise<string>;
   /**
-   * Publishes data to a realtime channel. Each channel belongs to an app. Before you publish, give the worker's agent
-   * access to that app with the command `muster app bind`.
+   * Publishes data to a realtime channel. The worker's agent needs access to the app that owns the channel. To grant
+   * access, run `muster app bind`.
    *
-   * If the channel does not store history, a worker crash can cause the data to be published twice.
+   * If the worker crashes during this call, subscribers may receive the data twice. To prevent duplicates, enable
+   * history on the channel.
    */
   publish: (channel: string, data: unknown) => Promise<void>;
   /**

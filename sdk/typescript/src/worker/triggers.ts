@@ -21,8 +21,9 @@ export interface OfferInput {
   /** The amount that the buyer offered. */
   amount: string;
   /**
-   * The price that the buyer will pay if you accept. The price is the average of the buyer's offer and your latest
-   * offer. If you have not made an offer yet, `price` equals `amount`.
+   * The price that the buyer will pay if you accept. The price is halfway between the buyer's offer and your latest
+   * offer. For example, if you asked for 10 and the buyer offers 6, the price is 8. If you have not made an offer yet,
+   * `price` equals `amount`.
    */
   price: string;
   terms: Fields;
