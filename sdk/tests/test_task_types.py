@@ -166,7 +166,9 @@ class Values(unittest.TestCase):
             task_type = TaskType("t", list[union], list[union])
             for encode in (encode_input, encode_output):
                 self.assertEqual(decode_output(task_type, encode(task_type, [first])), [first])
-                with self.assertRaisesRegex(TaskFailed, rf"\[1\]: {type(second).__name__} would be read as"):
+                with self.assertRaisesRegex(
+                    TaskFailed, rf"\[1\]: .* {type(second).__name__} would be decoded as"
+                ):
                     encode(task_type, [first, second])
 
     def test_a_models_set_has_one_form_in_every_process(self):

@@ -320,7 +320,7 @@ test("a summary can have a model of its own, and is refused without a memory, wi
     ["scripted", "small", "scripted"],
   );
   for (const [options, message] of [
-    [{ summary: true, memory: null }, /requires a memory/],
+    [{ summary: true, memory: null }, /requires the `memory` option/],
     [{ summary: { keepTurns: 13 } }, /keepTurns <= afterTurns/],
     [{ summary: true, prepareStep: () => ({}) }, /which model should write summaries/],
   ])

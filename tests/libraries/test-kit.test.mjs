@@ -226,7 +226,7 @@ test("a crash finds a payment that differs, and money that stays in escrow", asy
   await muster.fund("5");
   await assert.rejects(
     muster.runWithCrashes(painter, null, { up_to: "5" }),
-    /after a crash at the step 'charge 1' of 'draw', money moved differently than in the run without a crash: the balance changes .*painter: 1.* became .*painter: 2/,
+    /after a crash at the step 'charge 1' of 'draw', money moved differently than in the run without a crash\. Balance changes: .*painter: 1.* became .*painter: 2/,
   );
   await assert.rejects(muster.runWithCrashes("job", painter.did), /left money in escrow: .*-1 and 1 in escrow/);
 });

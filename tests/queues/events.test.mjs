@@ -119,7 +119,7 @@ describe("events", () => {
     const first = await worker.next();
     const early = await fleet.ask(fleet.client, `POST /${turn.id}/answers`, answers("q", true));
     assert.equal(early.error.code, "VALIDATION_ERROR");
-    assert.match(early.error.message, /not open yet.*send an event/);
+    assert.match(early.error.message, /not asked a question with this id yet.*send an event/);
 
     await act(worker, "release", first, { questions: [{ id: "q", kind: "input", prompt: "Which?" }] });
     await send(turn, "q", "private");

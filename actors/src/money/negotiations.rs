@@ -315,7 +315,7 @@ impl Negotiations {
             Err(Refusal::field(
                 ErrorCode::InvalidPayload,
                 "session_id",
-                "cannot have this value. Generate a new UUID for this negotiation",
+                "this id is not available. Generate a new UUID for this negotiation",
             ))
         } else {
             Err(refusal)

@@ -208,7 +208,7 @@ impl Payments {
             }
             // An outsider learns only that it must pick another id.
             Err(StoreError::AlreadyExists) if self.of_party(channel.id, opener.id).await.is_err() => {
-                let message = "cannot have this value. Generate a new UUID for this payment channel";
+                let message = "this id is not available. Generate a new UUID for this payment channel";
                 Err(Refusal::field(ErrorCode::InvalidPayload, "channel_id", message))
             }
             Err(error) => Err(error.at(limit)),

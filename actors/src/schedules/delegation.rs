@@ -73,8 +73,8 @@ impl Schedules {
         let root = self.access.root_of(task).await?;
         let client = self.store().agent(root.client).await?;
         if !worker.shares_owner_with(client.id, client.owner) {
-            let message = "the task's client belongs to another owner. A worker cannot create schedules or conversation \
-             turns for another owner's client";
+            let message = "this task cannot create schedules or conversation turns, because it was submitted by an agent \
+             of another owner";
             return Err(Refusal::saying(ErrorCode::Forbidden, message));
         }
         let conversation = match root.turn_of() {

@@ -123,7 +123,7 @@ impl Announcer {
             Some(hiring) => match self.context.store.hiring(hiring).await {
                 Ok(hiring) => Some(hiring),
                 Err(error) => {
-                    tracing::error!(%error, "a task ended, but the node cannot load the request that hired the task's provider");
+                    tracing::error!(%error, "cannot load the hiring request of a finished task");
                     None
                 }
             },

@@ -38,8 +38,8 @@ pub(super) fn child_key(parent: TaskId, key: &str) -> RequestHash {
 
 fn not_continued(child: TaskId, why: &str) -> Refusal {
     let message = format!(
-        "the child task {child} {why}. The child must start over, because earlier steps may have been \
-         undone. Retry the parent with `from` set to the step that created the child"
+        "the child task {child} cannot be resumed, because it {why}. To start a new child, retry the parent \
+         with `from` set to the step that created the child"
     );
     Refusal::saying(ErrorCode::TaskNotActive, message)
 }
@@ -225,9 +225,9 @@ impl Children {
                             return Err(not_continued(
                                 former.id,
                                 if former.has_cleanups() {
-                                    "ran a cleanup after its failure"
+                                    "has already run a cleanup"
                                 } else {
-                                    "ran a step after its failure"
+                                    "ran a step while handling its error"
                                 },
                             ));
                         }

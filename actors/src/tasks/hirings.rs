@@ -113,8 +113,8 @@ impl Hirings {
         hiring.status.check_retry()?;
         let old = self.context.store.task(hiring.task).await?;
         if old.parent().is_some() {
-            let message = "this endpoint cannot retry a child task. Use POST /api/v1/tasks/<id>/retry, or hire the agent \
-             again";
+            let message =
+                "this endpoint cannot retry a child task. Use POST /api/v1/tasks/<id>/retry instead";
             return Err(Refusal::saying(ErrorCode::HiringNotActive, message));
         }
         let agent = self.admission.provider(client, hiring.agent).await?;

@@ -75,8 +75,8 @@ impl Retries {
             if id != requested && refusal.field.as_deref() == Some("from") {
                 refusal.message = refusal.message.map(|text| {
                     format!(
-                        "{text}. This error is about the task {id}, which is the latest retry of your task. \
-                         Send your next retry request to {id}"
+                        "{text}. Your task was already retried as {id}, so send further retry requests to \
+                         {id}"
                     )
                 });
             }

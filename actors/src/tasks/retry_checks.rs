@@ -92,8 +92,8 @@ impl RetryChecks {
         kept.retain(|record| !inheritance.dropped.contains(&record.number));
         if open == earlier && has_url(&kept) || self.continues_child_with_url(old.id, kept).await? {
             let message = format!(
-                "this retry needs a callback URL that the task {open} is still using. Cancel that \
-                 task first. Alternatively, set `from` to 0 to run all steps again"
+                "this retry would reuse a callback URL that the task {open} is still using. Cancel that \
+                 task first. Alternatively, set `from` to 0 to start over with a new URL"
             );
             return Err(Refusal::field(ErrorCode::InvalidPayload, "from", message));
         }

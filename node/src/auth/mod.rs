@@ -329,7 +329,9 @@ impl Authenticator {
         let _permit = match &lockout {
             Some(lockout) if self.memory.recall(&hash).is_none() => {
                 let permit = lockout.permit().await;
-                let permit = permit.inspect_err(|_| self.tell(from, None, "credential queue is full"))?;
+                let permit = permit.inspect_err(|_| {
+                    self.tell(from, None, "too many requests are waiting for authentication")
+                })?;
                 // An earlier request in the queue may have cached the same secret.
                 if let Some(found) = remembered() {
                     return Ok(found);

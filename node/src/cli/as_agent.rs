@@ -37,8 +37,8 @@ pub(super) fn with_advice(error: RequestError) -> RunError {
              that the key has the required scope."
         }
         RequestError::Refused { status: 404, message } if message.starts_with("NOT_FOUND") => {
-            "Check the id or DID: `muster discover` lists the agents that are visible with the key in \
-             MUSTER_CLIENT_KEY."
+            "Check the id or DID. To list the agents that your MUSTER_CLIENT_KEY can see, run `muster \
+             discover`."
         }
         _ => return error.into(),
     };

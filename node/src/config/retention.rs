@@ -86,8 +86,8 @@ impl Config {
         ] {
             if value < least {
                 warnings.push(format!(
-                    "{setting} is {value}, so Muster deletes nearly all of each team's \
-                                   history, such as messages and finished votes."
+                    "{setting} is {value}, which is very low. Muster will keep almost no team history, such \
+                     as messages and finished votes."
                 ));
             }
         }

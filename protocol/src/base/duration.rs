@@ -9,7 +9,7 @@ pub enum InvalidDuration {
     MinutesOrMonths,
     #[error("the last number is ambiguous without a unit: add a unit to each number, such as 1h30m")]
     MissingUnit,
-    #[error("a comma before three digits is ambiguous: write a number such as 3600s or 3.6s")]
+    #[error("the comma is ambiguous: instead of 3,600s, write 3600s or 3.6s")]
     ThousandsOrFraction,
     #[error("months and years have no fixed length: give days, such as 30d")]
     Calendar,

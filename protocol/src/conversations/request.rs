@@ -278,8 +278,8 @@ impl TurnRequest {
             let field = if self.previous_task_id.is_some() { "previous_task_id" } else { "if_busy" };
             return Err(invalid(
                 field,
-                "would replace or interrupt other turns, which is not allowed with `instruction`. \
-                 Send `message` instead of `instruction`",
+                "cannot have this value when `instruction` is set. To replace or interrupt a turn, send \
+                 `message` instead",
             ));
         }
         Ok(self.instruction.as_ref())

@@ -84,8 +84,8 @@ fn check_source(jobs: &Jobs, turn: &NewTurn, conversation_exists: bool) -> Resul
     if turn.poster.is_some_and(|poster| !jobs.get(&poster).is_some_and(is_open)) {
         return Err(Refusal::saying(
             ErrorCode::TaskNotActive,
-            "the handler cannot send a message to the conversation, because the handler's own \
-                task has ended or is being cancelled",
+            "the message was not added to the conversation, because the task that sent it has ended or is \
+             being cancelled",
         ));
     }
     if !conversation_exists && turn.job.task().is_some_and(Task::is_retry) {

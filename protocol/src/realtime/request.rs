@@ -122,9 +122,8 @@ fn number(value: Option<&RawValue>, otherwise: Problem) -> Result<Option<u64>, P
 
 const INVALID_KEY: Problem = Problem::Invalid("`idempotencyKey` must be a string of 1 to 128 characters.");
 const INVALID_DELAY: Problem = Problem::Invalid("`delayMs` (or `delay_ms`) must be a non-negative integer.");
-const INVALID_DELIVERY: Problem = Problem::Invalid(
-    "`delivery` must be a copy of the `delivery` object that you received with the message.",
-);
+const INVALID_DELIVERY: Problem =
+    Problem::Invalid("`delivery` is invalid. Copy this field unchanged from the message that you received.");
 
 /// Validates an idempotency key.
 pub fn check_key(key: &str) -> Result<(), Problem> {

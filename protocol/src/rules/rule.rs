@@ -123,8 +123,8 @@ impl Rule {
             None if self.is_fair() => {
                 return Err(invalid(
                     "fair",
-                    "needs `per`. Set the `per` field to the name of a tag. For example, `per: \"org\"` \
-                     shares workers fairly between organisations",
+                    "this option requires a tag name in the `per` field. For example, `per: \"org\"` shares \
+                     workers fairly between organisations",
                 ));
             }
             None if self.exceptions.is_some() => {
@@ -209,15 +209,14 @@ impl Rule {
         if matches!(self.then, Some(Then::Fail | Then::Ask)) && meters.contains(TASKS) {
             return Err(invalid(
                 "then",
-                "must be set to \"wait\", because this rule limits a number of tasks, as in `use: \
-                 {\"tasks\": 60}`",
+                "a rule that limits the task count supports only the value \"wait\"",
             ));
         }
         if self.then == Some(Then::Ask) && self.every_ms.is_some() {
             return Err(invalid(
                 "then",
-                "cannot be \"ask\" in a rule with `every_ms`. Replace `every_ms` with `every: \"day\"` or \
-                 `every: \"month\"`",
+                "the value \"ask\" requires a daily or monthly limit. Replace `every_ms` with `every: \
+                 \"day\"` or `every: \"month\"`",
             ));
         }
         match (meters.len(), self.every_ms, self.every) {
@@ -226,11 +225,11 @@ impl Rule {
             {
                 Ok(())
             }
-            (0, None, None) if self.then.is_some() => {
-                Err(Refusal::invalid("the `then` field is allowed only together with the `use` field"))
-            }
+            (0, None, None) if self.then.is_some() => Err(Refusal::invalid(
+                "the `then` field applies only to usage limits. Add a limit in the `use` field",
+            )),
             (0, None, None) => Err(Refusal::invalid(
-                "a rule must set at least one of the fields `running`, `open`, `use` and `fair`",
+                "a rule must set at least one of these fields: `running`, `open`, `use`, `fair`",
             )),
             (0, ..) => Err(invalid(
                 "use",

@@ -111,7 +111,7 @@ impl Cron {
             let mut steps = field.split(',').filter_map(|item| item.split_once('/')?.1.parse::<u32>().ok());
             if let Some(step) = steps.find(|step| *step > size) {
                 return Err(invalid(format!(
-                    "the step /{step} is ambiguous, because this cron field has only {size} values. To run \
+                    "the step /{step} is ambiguous: it is too large for a field with {size} values. To run \
                      at a fixed interval, use `every_ms`"
                 )));
             }

@@ -137,9 +137,8 @@ impl ScheduleRequest {
             problem = cron.check_steps().err();
             match cron.with_both_day_fields() {
                 Some(both) if is_stored => warnings.push(format!(
-                    "This cron expression sets a day of the month and a day of the week. The existing \
-                     schedule still runs when either day matches. To require both, change the expression \
-                     to {both}"
+                    "The existing schedule still runs when either the day of the month or the day of the week matches. To \
+                     require both, change the cron expression to {both}"
                 )),
                 Some(both) => *expression = both,
                 None => {}
@@ -156,7 +155,8 @@ impl ScheduleRequest {
         }
         match problem {
             Some(problem) if is_stored => warnings.push(format!(
-                "The existing schedule still runs as before, but a new schedule with these settings would be rejected. {}",
+                "The existing schedule still runs as before. However, it uses a setting that is not allowed \
+                 for new schedules. {}",
                 problem.sentence()
             )),
             Some(problem) => return Err(problem),
@@ -174,7 +174,7 @@ impl ScheduleRequest {
         if self.after_ms.is_none_or(|after_ms| ms < after_ms) {
             return Err(invalid(
                 "latest_ms",
-                "needs `after_ms`. Set `after_ms` to a value no greater than `latest_ms`",
+                "must be used together with `after_ms`, and must not be less than `after_ms`",
             ));
         }
         Ok(Some(now.plus_ms(within("latest_ms", ms, 0..=TEN_YEARS_MS)?)))
@@ -251,8 +251,8 @@ impl Definition {
         if task.up_to.is_some() {
             return Err(invalid(
                 "up_to",
-                "cannot be used in a schedule. To pay by usage, create a child task in your handler, and \
-                 set `up_to` on that child",
+                "cannot be used in a schedule. Instead, schedule a task whose handler submits the paid work \
+                 with `up_to`",
             ));
         }
         if task.external_client.is_some() {

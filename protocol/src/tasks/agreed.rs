@@ -30,8 +30,8 @@ impl TaskRequest {
         if is_discount && handlers.only_priced().is_none() && agreed_capability(&agreement.terms).is_none() {
             return Err(misfit(
                 "agreement_id",
-                "the agreed amount is below this capability's price. To get a discount, negotiate a new \
-                 agreement and specify this capability in its `terms`",
+                "the agreed amount is below this capability's price. A lower price applies only if the \
+                 agreement's `terms` name the capability. Negotiate a new agreement with those terms",
             ));
         }
         Ok(())

@@ -90,7 +90,11 @@ impl BulkRequest {
         let mut selection = self.selection(now)?;
         let capability = self.capability.iter().map(|name| (CAPABILITY.to_owned(), name.clone()));
         if self.capability.is_some() && selection.tags.iter().any(|(name, _)| name == CAPABILITY) {
-            return Err(invalid("capability", "is also specified in `tags`. Specify it only once"));
+            return Err(invalid(
+                "capability",
+                "the request filters by capability twice: in this field and in `tags`. Remove one of the two \
+             filters",
+            ));
         }
         selection.tags = Tags::from_iter(capability).with(&selection.tags);
         let has_others = self.status.is_some() || self.external_client.is_some();
@@ -129,7 +133,7 @@ impl BulkRequest {
         if self.status.is_some_and(|status| status == TaskStatus::Completed || status.is_final() != is_retry)
         {
             let message = if is_retry {
-                "must be \"failed\" or \"cancelled\" when you retry tasks"
+                "only failed or cancelled tasks can be retried. Set this filter to \"failed\" or \"cancelled\""
             } else {
                 "must be \"pending\" or \"in_progress\", because this action applies only to open tasks"
             };

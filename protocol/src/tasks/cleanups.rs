@@ -91,7 +91,8 @@ impl DeferRequest {
         if worker.owner.is_none() && !has(&worker.capabilities, &capability) {
             return Err(misfit(
                 "capability",
-                "must be a capability of this agent. An agent without an owner must run its cleanups itself",
+                "this agent has no owner, so it cannot give a cleanup to another agent. Use one of this \
+                 agent's own capabilities",
             ));
         }
         let (step, when) = (id_of(&[self.step.as_bytes()]), self.when.unwrap_or_default());
@@ -222,8 +223,8 @@ pub struct CleanupView {
 pub fn check_none_submitted(cleanups: &[CleanupView]) -> Result<(), Refusal> {
     let Some(cleanup) = cleanups.iter().find(|cleanup| cleanup.task_id.is_some()) else { return Ok(()) };
     let message = format!(
-        "is missing: the cleanup '{}' may have undone some of the original task's steps. Set the retry's \
-         `from` field to the first step to run again",
+        "is required for this retry, because the cleanup '{}' may have undone some of the original task's \
+         steps. Set the retry's `from` field to the first step to run again",
         cleanup.capability
     );
     Err(misfit("from", message))

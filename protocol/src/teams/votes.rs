@@ -91,8 +91,8 @@ impl Change {
         }
         if key.is_some() && self.team.vote_keys.len() >= KEYS_MAX {
             let message = format!(
-                "the team has reached its limit of {KEYS_MAX} idempotency keys for votes. Each key expires \
-                 one day after its vote closes. Retry later, or omit `key`"
+                "the vote was not created, because the team already has {KEYS_MAX} recent votes with a \
+                 `key`. A vote counts until one day after it closes. Retry later, or omit `key`"
             );
             return Err(Refusal::saying(ErrorCode::LimitReached, message));
         }

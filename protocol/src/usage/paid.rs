@@ -92,6 +92,8 @@ pub fn over_budget(task: &Task, payer: &Task) -> Refusal {
     let price = task.payment.price.unwrap_or_default();
     Refusal::saying(
         ErrorCode::BudgetSpent,
-        format!("a price of {price} would exceed the budget: the `{PAID}` limit on payments is {limit}"),
+        format!(
+            "a price of {price} would exceed the budget, which limits total payments (`{PAID}`) to {limit}"
+        ),
     )
 }

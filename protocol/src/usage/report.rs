@@ -199,8 +199,8 @@ impl UsageReport {
             }
             if wanted > cap.max && cap.max > 0 {
                 let message = format!(
-                    "the requested amount of {} is more than the rule '{}' can ever allow. \
-                     Request less, or raise the rule's limit",
+                    "you requested more `{}` than the total limit of the rule '{}'. Request less, or raise \
+                     the rule's limit",
                     need.meter, need.name
                 );
                 return Some(Verdict::Refused(Refusal::field(ErrorCode::InvalidPayload, "amounts", message)));

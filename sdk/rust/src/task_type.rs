@@ -145,9 +145,8 @@ pub(crate) fn as_scheduled_input(input: Value, is_typed: bool, has_options: bool
         return Ok(Value::String(input.to_string()));
     }
     if has_options && !input.is_string() && !is_text(&input) {
-        let message = "this schedule cannot combine `options` with an input that is not text. Pass a string as \
-             the input. If the schedule's tasks do not need a conversation, you can call \
-             without_conversation() instead";
+        let message = "a schedule in a conversation accepts `options` only if the input is a string. Pass a string, or \
+         call without_conversation() instead";
         return Err(Error::coded("invalid_payload", message));
     }
     Ok(input)

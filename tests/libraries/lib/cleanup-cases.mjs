@@ -91,7 +91,7 @@ export const CLEANUP_CASES = {
     ];
     const task = await project.submit([["stepWith", { name: "use", retries: 1, backoffMs: 1 }, flaky]]);
     await task.result();
-    const warning = `task ${task.id}: the cleanup 'script' will not run, because an earlier run of this step withdrew it`;
+    const warning = `task ${task.id}: the cleanup 'script' will not run, because this step already cancelled it`;
     await until("the warning", () => project.programs.some(({ err }) => err.includes(warning)));
   },
 

@@ -215,7 +215,7 @@ export const SCHEDULE_CASES = {
     const refused = await failed.retry();
     const { message } = await failureOf(refused);
     const [, number] = message.match(
-      /could not continue the background child task of step (\d+): .*ran a step after its failure/,
+      /could not retry the child task of step (\d+): .*ran a step while handling its error/,
     );
     const anew = await refused.retry({ from: Number(number) });
     await receiving(project, anew, "end");

@@ -35,8 +35,8 @@ impl Host {
             FromHost::Tunnel(number, frame) => {
                 drop(state);
                 let tunnels = self.tunnels.as_ref().ok_or(
-                    "some nodes are too old to let a host open connections to hosted agents. Upgrade every \
-                     node",
+                    "this host cannot connect to hosted agents, because some nodes run an older release. \
+                     Upgrade every node",
                 )?;
                 return tunnels.handle_frame(number, frame, &self.classes);
             }

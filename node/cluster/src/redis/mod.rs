@@ -296,8 +296,7 @@ impl Inner {
                 _ = timer.tick() => {
                     let heard_at_ms = self.heard_at_ms.load(Ordering::Relaxed);
                     if self.environment.monotonic_ms().saturating_sub(heard_at_ms) >= self.silent_after_ms {
-                        return Err("Redis is not delivering messages: this node no longer receives even the \
-                            messages that it publishes itself".into());
+                        return Err("Redis is not delivering messages to this node, not even the node's own messages".into());
                     }
                 }
             }

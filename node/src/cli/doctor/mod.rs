@@ -212,7 +212,7 @@ fn clock(report: &mut Report) {
     if now.unix_ms() < EARLIEST_MS {
         report.fail(
             "clock",
-            format!("this machine's clock is wrong: {now} is in the past"),
+            format!("this machine's clock is far behind: it shows {now}"),
             "Set the clock, and run a time service (NTP).",
         );
     } else if report.0.iter().all(|finding| finding.check != "clock") {

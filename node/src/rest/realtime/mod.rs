@@ -55,8 +55,8 @@ impl From<Denied> for Rejection {
             Denied::Expired => Self::Closed(CloseCode::TokenExpired, "the token has expired"),
             Denied::Outside => Self::Closed(
                 CloseCode::OutOfReach,
-                "the token has no allowed channel. The allowed channels are listed in the \
-                 `channel_patterns` field of the app's key",
+                "the app's key allows none of this token's channels. Check the key's `channel_patterns` \
+                 field",
             ),
         }
     }

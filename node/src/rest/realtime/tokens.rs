@@ -84,7 +84,7 @@ pub async fn create_token(app: State, asker: RealtimeCaller, body: Bytes) -> Han
                 let checked = claims.clone().grant(backend.known.key.clone(), app.core.environment.now());
                 checked.map_err(|denied| match denied {
                     Denied::Outside => wrong(
-                        "`channels` must include a channel that your key allows. Check the key's \
+                        "your key allows none of the requested `channels`. Check the key's \
                          `channel_patterns` field",
                     ),
                     Denied::Invalid | Denied::Expired => {

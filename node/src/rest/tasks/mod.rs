@@ -250,8 +250,8 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
             }
         }
         (Some(_), None) => {
-            let message = "must be used with an agent. Set the X-Agent-ID header to the agent whose tasks \
-                you want to list";
+            let message =
+                "needs the X-Agent-ID header. Set that header to the agent whose tasks you want to list";
             return Err(Refusal::field(ErrorCode::InvalidPayload, "role", message).into());
         }
     }

@@ -143,7 +143,7 @@ pub async fn retire_abandoned(pool: &Pool) -> StoreResult<()> {
         pool.read(|c| async move { Sql::Postgres(&c).many(query, &[], |row| row.take()).await }).await?
     {
         if let Err(error) = Box::pin(retire(pool, journal)).await {
-            tracing::warn!(%error, journal, "cannot compact the stream chunks that a stopped node left in the store");
+            tracing::warn!(%error, journal, "cannot compact leftover stream chunks from a stopped node");
         }
     }
     Ok(())

@@ -217,7 +217,7 @@ impl Document {
         }
         if self.public_keys.len() != 2 {
             return Err(
-                "the agreement contains public keys of agents other than the client and the provider".into(),
+                "the agreement must contain only the public keys of the client and the provider".into()
             );
         }
         let terms = self.terms_digest()?;
@@ -252,7 +252,7 @@ impl Document {
             (one, None) | (None, one) => one,
         };
         if agreed != Some(self.amount) {
-            return Err("the amount is not the mean of the offers in the agreement".into());
+            return Err("the agreed amount must equal the mean of the signed offers".into());
         }
         let accepter = self.accept.agent_id;
         if accepter != client && accepter != provider {
@@ -312,7 +312,7 @@ pub fn read(text: &str) -> Result<Document, Broken> {
     struct Envelope {
         data: Document,
     }
-    let broken = |error: serde_json::Error| Broken(format!("not an agreement: {error}"));
+    let broken = |error: serde_json::Error| Broken(format!("the data is not an agreement: {error}"));
     let fields: BTreeMap<String, Json> = serde_json::from_str(text).map_err(broken)?;
     if fields.contains_key("data") {
         return serde_json::from_str::<Envelope>(text).map(|envelope| envelope.data).map_err(broken);

@@ -70,9 +70,9 @@ impl OpenRequest {
                 Ok(id) => Ok(Some(id)),
                 Err(_) => Err(refuse("must be a UUID")),
             },
-            None if self.signature.is_some() => {
-                Err(refuse("is required when you send `signature`, because the signed text includes this id"))
-            }
+            None if self.signature.is_some() => Err(refuse(
+                "is required when you send `signature`, because this field is part of the signed text",
+            )),
             None => Ok(None),
         }
     }

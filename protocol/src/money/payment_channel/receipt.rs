@@ -45,7 +45,7 @@ pub fn check_same_amount(first: Amount, repeat: &SignedTransfer) -> Result<(), R
     Err(Refusal::field(
         ErrorCode::IdempotencyMismatch,
         "key",
-        "is already in use as the idempotency key of a transfer with a different amount. Use a new key for a new transfer",
+        "has already been used for a transfer of a different amount. Use a new idempotency key for each transfer",
     ))
 }
 

@@ -400,7 +400,7 @@ impl Step<'_> {
 
     fn note_try(&mut self, claim: Claim, reason: Reason, what: &str, ended_at: Timestamp) {
         let message = match self.work.refusal.as_ref().filter(|_| reason != Reason::Failed) {
-            Some(refusal) => format!("{what}, after its output was rejected: {refusal}"),
+            Some(refusal) => format!("{what}. Before that, the worker's output was rejected: {refusal}"),
             None => what.to_owned(),
         };
         // A client that allows one try says that the work must not run twice, whoever is to blame.

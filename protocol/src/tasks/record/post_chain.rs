@@ -45,9 +45,9 @@ impl PostChain {
     pub fn extended(self, used: &Amounts) -> Result<Self, Refusal> {
         if self.is_long() && self.budget.iter().any(|(meter, max)| used.get(meter) >= Some(max)) {
             let message = format!(
-                "cannot post another turn, because the budget ({}) is spent. When one task posts the next, \
-                 the whole chain shares a single budget. To allow more turns, give the first task a larger \
-                 budget",
+                "cannot post another turn, because the budget ({}) is spent. Turns that are created with \
+                 task.post() share the budget of the task that started them. To allow more turns, give the \
+                 first task a larger budget",
                 self.budget
             );
             return Err(Refusal::saying(ErrorCode::BudgetSpent, message));

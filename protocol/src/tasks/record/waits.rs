@@ -16,8 +16,8 @@ use crate::limit;
 use crate::limits::{Limits, check_document};
 
 /// Why an answer is refused whose question the task has not asked.
-pub const NOT_OPEN: &str = "is not open yet: the task has not asked a question with this id. To send data before the task asks, \
-    send an event: POST /api/v1/tasks/{id}/events";
+pub const NOT_OPEN: &str = "the task has not asked a question with this id yet. To send data before the task asks, send an event: POST \
+ /api/v1/tasks/{id}/events";
 
 text_forms! {
     /// The reason why a task is waiting.

@@ -72,8 +72,8 @@ fn find<'a>(records: &'a [StepRecord], from: &Json) -> Result<&'a StepRecord, Re
 fn check_no_cleanup(records: &[StepRecord]) -> Result<(), Refusal> {
     let Some(cleanup) = records.iter().find(|record| record.cleanup) else { return Ok(()) };
     Err(refused(format!(
-        "is missing. Set `from` to the first step that the retry should run again. Earlier work may have \
-         been undone, because step '{}' ran after the failure",
+        "is required for this retry. The step '{}' ran after the failure, and may have rolled back earlier \
+         steps. Set `from` to the first step that should run again",
         cleanup.name
     )))
 }

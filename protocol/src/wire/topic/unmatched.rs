@@ -34,7 +34,10 @@ pub fn why_unmatched(mount: Mount, name: &str) -> String {
         return format!("this topic is available on {}, not on {}", paths(&elsewhere), mount.path());
     }
     if let Some((begin, rest, mounts)) = meant(name) {
-        return format!("there is no such topic; did you mean {begin}:{rest}, on {}?", paths(mounts));
+        return format!(
+            "there is no such topic; did you mean {begin}:{rest}? That topic is available on {}",
+            paths(mounts)
+        );
     }
     let here: Vec<String> = FORMS
         .iter()

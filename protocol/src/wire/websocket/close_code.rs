@@ -43,7 +43,7 @@ close_codes! {
     Overloaded = 1013, "The client read too slowly. Reconnect, and read messages as they arrive.";
     InvalidToken = 4001, "The key or token for the realtime API is invalid or revoked. Reconnect with a different credential.";
     TokenExpired = 4002, "The token for the realtime API has expired. Reconnect with a new token.";
-    OutOfReach = 4003, "The realtime token has no allowed channel. Create a new token. The allowed channels are listed in the `channel_patterns` field of the app's key.";
+    OutOfReach = 4003, "The app's key allows none of this token's channels. Create a token with a channel that matches the key's `channel_patterns`.";
     TooManyConnections = 4010, "The app has reached its limit of connections to the realtime API. Reconnect after 30 seconds.";
     TooManyMessages = 4011, "The connection to the realtime API exceeded its rate limit. Reconnect, and send frames more slowly.";
     Removed = 4020, "The app disconnected this peer from the realtime API. Reconnect only if the app still allows the peer.";

@@ -39,8 +39,8 @@ def _added_step(text: str) -> tuple[str, Any]:
         return name, json.loads(result or "null")
     except ValueError:
         raise argparse.ArgumentTypeError(
-            f"the result of {name!r} is not JSON: use the form `--added STEP=JSON`, where JSON is the value "
-            "that the new step should return"
+            f"the --added value for {name!r} is not JSON: use the form `--added STEP=JSON`, where JSON "
+            "is the value that the new step should return"
         ) from None
 
 

@@ -128,9 +128,7 @@ impl ChildParts {
     fn unreadable(&self, code: &'static str, why: &str) -> Result {
         let message = format!(
             "the output of the child task {} cannot be streamed, because the child's stream has {why}. To \
-             continue with only the child's result, remove the `stream` option from task.call() and retry this \
-             task. Alternatively, retry with `from` set to the call's step number. The child then runs again, \
-             and you pay again",
+             continue without that output, remove the `stream` option from task.call() and retry this task",
             self.child
         );
         Err(Error::coded(code, message))

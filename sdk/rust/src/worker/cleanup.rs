@@ -144,9 +144,9 @@ fn warn_if_withdrawn(attempt: &Attempt, capability: &str, id: &str) -> Result {
     let is_withdrawn = attempt.state.lock().replay.records.get(&withdrawal).is_some();
     if is_withdrawn && scope != ROOT {
         (attempt.log)(&format!(
-            "task {}: the cleanup '{capability}' will not run, because an earlier run of this step withdrew it. \
-             withdraw() cancels a cleanup permanently, even if the step runs again. Move the defer() and \
-             withdraw() calls out of the step.",
+            "task {}: the cleanup '{capability}' will not run, because this step already cancelled it with \
+             withdraw(). Calling defer() again does not restore it. Move the defer() and withdraw() calls \
+             out of the step.",
             attempt.id()
         ));
     }

@@ -149,7 +149,7 @@ impl Negotiate {
         let is_ended_by_buyer = ended_by == Some(negotiation.client_agent_id);
         match (negotiation.agreement_id.zip(price), reason) {
             (Some((_, price)), _) if price > limit => {
-                Progress::NoDeal(format!("the seller accepted {price}, which is above the limit"))
+                Progress::NoDeal(format!("the agreed price of {price} is above the limit that you set"))
             }
             (Some((agreement_id, price)), _) => {
                 let capability = negotiation.terms["capability"].as_str().map(str::to_owned);

@@ -15,7 +15,7 @@ pub fn check_language(page: &Value) -> Result {
     let Some(language) = languages.find(|language| *language != LANGUAGE) else { return Ok(()) };
     Err(Error::diverged(format!(
         "this task's steps were recorded in another language ({language}), so the {LANGUAGE} library cannot \
-         replay them. Retry the task with a {language} worker. To prevent this error, give the two handlers \
-         different `version` numbers"
+         replay them. Retry the task with a {language} worker. To prevent this error, use a different \
+         handler `version` in each language"
     )))
 }

@@ -38,8 +38,8 @@ pub async fn bargain(task: Task, capability: String, price: Amount, floor: Amoun
         }
         let example = json!({ "capability": capability });
         Move::Reject(format!(
-            "this seller negotiates only the prices of certain capabilities. The offer's `terms` must \
-             contain only the `capability` field, as in {example}"
+            "this seller negotiates only the price. Set `terms` to one of the seller's negotiable \
+             capabilities, as in {example}"
         ))
     };
     answer(&task, choose).await.map(|_| Value::Null)

@@ -106,8 +106,8 @@ impl Operation {
             .flatten()
         {
             (attempt.log)(&format!(
-                "task {}: this retry's stream will not include the output of step '{name}', which was too \
-                 large to store. The step's return value is not affected",
+                "task {}: step '{name}' streamed too much text to store, so this retry cannot stream that \
+                 text again. The step's return value is not affected",
                 attempt.id()
             ));
         }

@@ -63,11 +63,8 @@ pub async fn continue_children_in(attempt: &Attempt, key: &str) -> Result {
         if let Err(error) = Box::pin(ensure_child(attempt, &request)).await {
             attempt.check_running()?;
             let step = call_number(attempt, &request).map(|number| format!(" of step {number}"));
-            let message = format!(
-                "retrying a task also retries the unfinished children that it created with task.start(). \
-                 Muster could not continue the background child task{}: {error}",
-                step.unwrap_or_default()
-            );
+            let message =
+                format!("Muster could not retry the child task{}: {error}", step.unwrap_or_default());
             return Err(attempt.fail_with(Error::fatal(message)));
         }
     }

@@ -37,7 +37,8 @@ export function checkedSummary(given: SummaryOptions | true, hasMemory: boolean)
   // Without a memory, each turn would pay for a summary of the whole conversation.
   if (!hasMemory)
     throw new Fatal(
-      '`summary` requires a memory. Pass `memory: "chat"` or another name to run(), and call run() outside a step',
+      '`summary` requires the `memory` option, such as `memory: "chat"`. Also, run() must be called ' +
+        "outside a step",
     );
   const options = given === true ? {} : given;
   warnOfUnknown("a summary", options, ["afterTurns", "keepTurns", "model", "prompt"]);

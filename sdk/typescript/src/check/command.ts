@@ -45,7 +45,7 @@ function addedStep(text: string): [string, unknown] {
   try {
     return [name, JSON.parse(result.join("=") || "null")];
   } catch {
-    throw misuse(`the result of '${name}' is not JSON: use the form --added STEP=JSON`);
+    throw misuse(`the --added value for '${name}' is not JSON: use the form --added STEP=JSON`);
   }
 }
 

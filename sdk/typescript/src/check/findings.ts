@@ -74,15 +74,17 @@ export function judge(attempt: CheckAttempt, streamed: Part[]): Finding {
     const problem =
       "The handler writes text that differs from the text already streamed, so clients would receive a mix of " +
       "both.";
-    const advice = `If the text varies from run to run, write it in a step. Otherwise: ${NEW_VERSION}`;
+    const advice =
+      "If the text varies from run to run, generate it inside a step. Did you change the text in the " +
+      `code? ${NEW_VERSION}`;
     return finding("diverges", "output_differs", null, problem, advice);
   }
   const [hiding] = unreached[0] ? failed : steps.filter(({ key }) => replay.records.inside(key).length > 0);
   const outer = hiding?.path[1];
   if (!outer) return OK;
   const problem =
-    `Not checked past the ${named(outer.operation.kind, outer.label)}. That operation would have to run again, ` +
-    "but the check only replays recorded results.";
+    `The check stopped at the ${named(outer.operation.kind, outer.label)}. That operation would have to ` +
+    "run again, but the check only replays recorded results.";
   return finding("unchecked", "unfinished_step", outer.label, problem, BY_HAND);
 }
 

@@ -47,8 +47,8 @@ export function asScheduledInput(input: unknown, isTyped: boolean, hasOptions: b
   if (isTyped && isDocument && (hasOptions || isMessage(sent) || isText(sent))) return JSON.stringify(input);
   if (hasOptions && typeof input !== "string" && !isText(sent)) {
     const message =
-      "this schedule cannot combine `options` with an input that is not text. Pass a string as the input. If " +
-      "the schedule's tasks do not need a conversation, you can set `conversation: null` instead";
+      "a schedule in a conversation accepts `options` only if the input is a string. Pass a string, or " +
+      "set `conversation: null` instead";
     throw new InvalidRequest(message, "invalid_payload");
   }
   return input;

@@ -54,7 +54,7 @@ export function addressed<Options extends TaskOptions>(given: Target | TaskType,
   }
   if (agreementId && (options.agreement_id ?? agreementId).toLowerCase() !== agreementId.toLowerCase())
     throw new InvalidRequest(
-      "the target is a deal, but the `agreement_id` option differs from the id in the deal: omit " + "`agreement_id`",
+      "`agreement_id` differs from the id in the deal that you passed: omit `agreement_id`",
       "invalid_payload",
     );
   const capability = options.capability ?? fields.capability ?? undefined;

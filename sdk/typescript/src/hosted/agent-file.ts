@@ -48,8 +48,9 @@ function classesOf(exported: Exports, aliases: string[]): Record<string, AgentCl
 export function hostFile(exported: Exports, aliases: string[], slots: number | undefined): Host {
   if (exported.default?.fetch) {
     const advice =
-      "To check access, export a `hostOptions` object with the hooks `onBeforeConnect` and `onBeforeRequest`. " +
-      "To keep using fetch() in a Cloudflare project, run muster-agents without a file argument.";
+      "If your fetch() checks access, move those checks to `onBeforeConnect` and `onBeforeRequest`. " +
+      "Export these hooks in an object named `hostOptions`. If this is a Cloudflare project, run " +
+      "muster-agents without a file argument.";
     console.error(`muster-agents: the default export's fetch() is not run for requests to agents. ${advice}`);
   }
   const running = host(classesOf(exported, aliases), {

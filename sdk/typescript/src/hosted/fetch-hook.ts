@@ -15,8 +15,8 @@ export function hasFetchHook(agent: object): boolean {
   const Class = agent.constructor;
   if (!reported.has(Class))
     console.error(
-      `muster-agents: ${Class.name}.fetch() is not run for requests. To handle HTTP requests, declare the ` +
-        "method as fetch(request), with that parameter name. The method must not have a @callable() decorator.",
+      `muster-agents: ${Class.name}.fetch() is not run for requests unless its parameter is named ` +
+        "`request`. The method must also have no @callable() decorator.",
     );
   reported.add(Class);
   return false;

@@ -339,8 +339,8 @@ export class TestServer {
       if (!isDeepStrictEqual(changes, expectedChanges)) {
         const change = [expectedChanges, changes].map(describeChanges).join(" became ");
         throw new Error(
-          `${controls.describeRun()}, money moved differently than in the run without a crash: the balance ` +
-            `changes ${change}`,
+          `${controls.describeRun()}, money moved differently than in the run without a crash. Balance ` +
+            `changes: ${change}`,
         );
       }
       if (!controls.crashedAt) return expected;
@@ -381,7 +381,7 @@ export class TestServer {
     const { firstWakeMs } = await this.#settle();
     const { next_times: times, paused } = await this.client.getSchedule(name, { user });
     const [dueAt] = times;
-    if (!dueAt) throw new Error(`the schedule '${name}' ${paused ? "is paused" : "has no next time"}`);
+    if (!dueAt) throw new Error(`the schedule '${name}' ${paused ? "is paused" : "has no future run"}`);
     await this.#skipUntil(Date.parse(dueAt), firstWakeMs);
     // Not the newest run, since a short interval may have come again.
     const run = (await this.client.getSchedule(name, { user })).runs.find(({ due_at }) => due_at === dueAt);

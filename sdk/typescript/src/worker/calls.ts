@@ -164,8 +164,8 @@ export function call(
   // Such a task has no attempts, and only a new attempt can take back what a lost child had written.
   if (stream && attempt.claim.attempt === undefined)
     throw new Fatal(
-      "a hosted agent can use the `stream` option only while it runs a task from a queue. " +
-        "The current task was sent directly to the agent, so remove `stream` from task.call()",
+      "the `stream` option works only in queued tasks. This task was sent directly to the agent, so " +
+        "remove `stream` from task.call()",
     );
   const { target, type, options, recordedAs } = addressed(callee, rest);
   const input = checkedJson("a call's input", given);

@@ -21,8 +21,8 @@ export function requirePrice(attempt: Attempt, price: bigint): void {
   const held = task.escrow === "held" ? toMicros(task.price ?? 0) : 0n;
   if (held < price)
     throw new Fatal(
-      `the price of '${task.capability}' is ${toDecimal(price)}, but this task has ${toDecimal(held)} in escrow: ` +
-        "submit the task with that price, or negotiate a deal",
+      `the price of '${task.capability}' is ${toDecimal(price)}, but this task has ${toDecimal(held)} ` +
+        `in escrow: submit the task with a price of ${toDecimal(price)}, or negotiate a deal`,
     );
 }
 

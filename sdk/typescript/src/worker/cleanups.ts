@@ -63,8 +63,8 @@ function warnIfWithdrawn(attempt: Attempt, capability: string, id: string): void
   const { key, parent } = attempt.scope();
   if (parent && attempt.replay.records.get(`${key}/step:withdraw ${capability}@${id}#1`))
     warn(
-      `task ${attempt.task.id}: the cleanup '${capability}' will not run, because an earlier run of this step ` +
-        "withdrew it. A withdraw() call is permanent, even if the step runs again. Move the defer() and " +
+      `task ${attempt.task.id}: the cleanup '${capability}' will not run, because this step already ` +
+        "cancelled it with withdraw(). Calling defer() again does not restore it. Move the defer() and " +
         "withdraw() calls out of the step.",
     );
 }

@@ -9,8 +9,8 @@ export function languageError(records: StepRecord[]): ReplayDiverged | undefined
   const language = records.map(({ state }) => state?.language).find((name) => name && name !== LANGUAGE);
   if (!language) return undefined;
   return new ReplayDiverged(
-    `this task's steps were recorded in another language (${language}), so the ${LANGUAGE} library cannot ` +
-      `replay them. Retry the task with a ${language} worker. ` +
-      "To prevent this error, give the two handlers different `version` numbers",
+    `this task's steps were recorded in another language (${language}), so the ${LANGUAGE} library ` +
+      `cannot replay them. Retry the task with a ${language} worker. To prevent this error, use a ` +
+      "different handler `version` in each language",
   );
 }

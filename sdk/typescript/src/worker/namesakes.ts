@@ -194,8 +194,8 @@ function diverged(name: string, what: string): ReplayDiverged {
 
 function repeated(name: string, what: string): ReplayDiverged {
   return new ReplayDiverged(
-    `'${name}' ${what} an operation that an earlier attempt already ran. In this replay, the operations have ` +
-      "different arguments or run in a different order. Compute any changing argument, such as a timestamp, " +
-      "in a step. If you use Promise.all(), wrap each parallel branch in a step that has an id",
+    `'${name}' ${what} a call from an earlier attempt, because the arguments or the order of the calls ` +
+      "changed. If an argument can vary, compute it in a step. If you use Promise.all(), wrap each " +
+      "parallel branch in a step that has an id",
   );
 }

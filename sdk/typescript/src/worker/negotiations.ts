@@ -56,7 +56,7 @@ function progressOf(negotiation: Negotiation | undefined, limit: bigint): Progre
   if (!agreement_id) return { status: "failed", why: `the negotiation was rejected${reason ? `: ${reason}` : ""}` };
   const price = currentPrice(standingOf(negotiation));
   const amount = toDecimal(price);
-  if (price > limit) return { status: "failed", why: `the signed amount of ${amount} is above the limit` };
+  if (price > limit) return { status: "failed", why: `the agreed price of ${amount} is above the limit that you set` };
   const capability = typeof terms.capability === "string" ? terms.capability : null;
   const deal = { agreementId: agreement_id, providerAgentId: provider_agent_id, capability, amount };
   return { status: "agreed", deal };

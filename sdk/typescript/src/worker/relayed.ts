@@ -122,8 +122,8 @@ export class ChildStream {
   #incomplete(why: string): Fatal {
     return new Fatal(
       `the output of the child task ${this.#child} cannot be relayed to this task's stream, because the ` +
-        `child's stream ${why}. Remove the \`stream\` option from task.call(), and retry this task. ` +
-        "Alternatively, retry with `from` set to the call's step number. The child then runs again, and you pay again",
+        `child's stream ${why}. To continue without that output, remove the \`stream\` option from ` +
+        "task.call() and retry this task",
     );
   }
 }

@@ -77,12 +77,7 @@ export async function continueChildren(attempt: Attempt, requests: ChildRequest[
       attempt.throwIfEnded();
       const call = attempt.replay.records.get(callKey(request));
       const step = call ? ` of step ${call.number}` : "";
-      attempt.failWith(
-        new Fatal(
-          "retrying a task also retries the children that it created with task.start(). This retry could not " +
-            `continue the background child task${step}: ${(error as Error).message}`,
-        ),
-      );
+      attempt.failWith(new Fatal(`Muster could not retry the child task${step}: ${(error as Error).message}`));
     }
     attempt.throwIfEnded();
   }

@@ -38,9 +38,7 @@ impl Step<'_> {
         let held = self.work.held();
         self.revoke(Reason::Released);
         if is_only_offered {
-            return self.fail_after_restore(
-                "the backup does not show whether the other agent accepted this task's handoff",
-            );
+            return self.fail_after_restore("Muster cannot tell whether this task's handoff was accepted");
         }
         if let Some(obstacle) = held.and_then(|claim| self.obstacle_to_replay(claim)) {
             return self.fail_after_restore(obstacle);

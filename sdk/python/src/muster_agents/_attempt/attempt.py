@@ -355,8 +355,8 @@ class Attempt:
         """For an operation that an earlier attempt or task has finished: writes its output if this stream lacks it."""
         if state_of(record).get("output_omitted") and not record["attempt"]:
             message = (
-                "task %s: this retry's stream will not include the output of step %r, which was too large to "
-                "store. The step's return value is not affected"
+                "task %s: step %r streamed too much text to store, so this retry cannot stream that "
+                "text again. The step's return value is not affected"
             )
             log.warning(message, self.task["id"], record["name"])
         if self.replay.restore_output(scope, record):

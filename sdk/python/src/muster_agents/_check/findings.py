@@ -73,14 +73,17 @@ def judge(attempt: CheckAttempt, streamed: list[Part]) -> Finding:
             "The handler writes text that differs from the text already streamed. Clients would receive a mix "
             "of the old text and the new text."
         )
-        advice = f"If the text varies from run to run, write it in a step. Otherwise: {_NEW_VERSION}"
+        advice = (
+            "If the text varies from run to run, generate it inside a step. Did you change the text in the "
+            f"code? {_NEW_VERSION}"
+        )
         return Finding("diverges", "output_differs", None, problem, advice)
     hiding = failed if unreached else [scope for scope in steps if attempt.replay.records.inside(scope.key)]
     if hiding:
         outer = hiding[0].path[1].operation
         problem = (
-            f"Not checked past the {_named(outer.kind, outer.label)}. That operation would have to run again, "
-            "but the check only replays recorded results."
+            f"The check stopped at the {_named(outer.kind, outer.label)}. That operation would have to "
+            "run again, but the check only replays recorded results."
         )
         return Finding("unchecked", "unfinished_step", outer.label, problem, _BY_HAND)
     return OK

@@ -607,9 +607,9 @@ class AsyncClient(MarketplaceClient):
             if error.code == "unauthenticated":
                 raise
             advice = (
-                "This key is not allowed to create end-user tokens. Use the key that `muster init` creates. If "
-                "you set up your app manually, find the agent in the app's `end_users.agent_id` setting, and use "
-                "that agent's key."
+                "This key is not allowed to create end-user tokens. Use the key that `muster init` "
+                "creates. If you set up the app yourself, use the key of the agent that submits the "
+                "app's tasks."
             )
             raise Unauthorized(f"{advice} The server responded: {error}", error.code) from error
 

@@ -23,8 +23,7 @@ class Framework:
         """
         if sys.version_info < self.oldest_python:
             raise ImportError(
-                f"Muster needs Python {_dotted(self.oldest_python)} or newer to record and count the model "
-                f"requests of {self.package}"
+                f"Muster needs Python {_dotted(self.oldest_python)} or newer to run {self.package}"
             )
         version = self._version()
         if version and tuple(map(int, re.findall(r"\d+", version)[:2])) < self.oldest:

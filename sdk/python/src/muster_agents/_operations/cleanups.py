@@ -90,7 +90,9 @@ def _warn_if_withdrawn(attempt: Attempt, capability: str, id: str) -> None:
     """A repeated step may have acquired its resource again. Deferring again could run a withdrawn compensation."""
     scope = attempt.scope()
     if scope.parent and attempt.replay.records.with_stem(f"{scope.key}/step:withdraw {capability}@{id}"):
-        message = "task %s: the cleanup %r will not run, because an earlier run of this step withdrew it. %s"
+        message = (
+            "task %s: the cleanup %r will not run, because this step already cancelled it with withdraw(). %s"
+        )
         advice = (
             "Calling defer() again does not restore a withdrawn cleanup. Move the defer() and withdraw() "
             "calls out of the step."

@@ -73,12 +73,7 @@ async def continue_children_in(attempt: Attempt, scope: Scope) -> None:
             attempt.raise_if_ended()
             call = records.get(_call_key(request))
             step = f" of step {call['number']}" if call else ""
-            attempt.fail_with(
-                Fatal(
-                    "retrying a task also retries the children that it created with task.start(). This retry "
-                    f"could not continue the background child task{step}: {error}"
-                )
-            )
+            attempt.fail_with(Fatal(f"Muster could not retry the child task{step}: {error}"))
         attempt.raise_if_ended()
 
 

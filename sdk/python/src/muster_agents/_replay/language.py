@@ -15,7 +15,7 @@ def language_error(records: Iterable[Record]) -> ReplayDiverged | None:
         if (language := state_of(record).get("language", LANGUAGE)) != LANGUAGE:
             return ReplayDiverged(
                 f"this task's steps were recorded in another language ({language}), so the {LANGUAGE} "
-                f"library cannot replay them. Retry the task with a {language} worker. To prevent this error, "
-                "give the two handlers different `version` numbers"
+                f"library cannot replay them. Retry the task with a {language} worker. To prevent this "
+                "error, use a different handler `version` in each language"
             )
     return None

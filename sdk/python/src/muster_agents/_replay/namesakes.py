@@ -185,7 +185,7 @@ def _diverged(name: str, what: str) -> ReplayDiverged:
 
 def _repeated(name: str, what: str) -> ReplayDiverged:
     return ReplayDiverged(
-        f"the call {name!r} {what} an operation of an earlier attempt. This replay made its calls with "
-        "different arguments or in a different order. If the arguments can vary, compute them in a step. "
-        "If the calls run in parallel, put each call in its own step with a unique `id`"
+        f"the call {name!r} {what} a call from an earlier attempt, because the arguments or the order of "
+        "the calls changed. If the arguments can vary, compute them in a step. If the calls run in "
+        "parallel, put each call in its own step with a unique `id`"
     )

@@ -140,7 +140,7 @@ class ChildStream:
     def _error(self, what: str, code: str) -> MusterError:
         return MusterError(
             f"the stream of the child task {self._child} {what}, so it cannot be relayed to this task's "
-            "readers. Remove the `stream` option from task.call(), and retry this task. Alternatively, retry "
-            "with `from_step` set to the call's step number. The child then runs again, and you pay again",
+            "readers. To continue without that output, remove the `stream` option from task.call() and "
+            "retry this task",
             code,
         )

@@ -132,8 +132,8 @@ class _Writer:
         cls = type(value)
         if self._declared.find(cls.__module__, cls.__qualname__) is not cls:
             raise TypeError(
-                f"a replay could not find the class {cls.__name__}: add the class to the function's "
-                "return annotation"
+                f"a replay could not find the class {cls.__name__}: add the class to the return "
+                "annotation of the step's function"
             )
         return {**self._tag(tag, form, depth), "class": [cls.__module__, cls.__qualname__]}
 
@@ -219,8 +219,8 @@ def _read_instance(tag: str, cls: Any, form: Any) -> Any:
     if tag == "namedtuple" and hasattr(cls, "_fields") and issubclass(cls, tuple):
         return cls(*form)
     raise TypeError(
-        f"{cls.__name__} has changed since the result was recorded (it used to be: {tag}). "
-        f"Restore the earlier definition of {cls.__name__}"
+        f"{cls.__name__} was a {tag} class when the result was recorded, but has changed since. Restore "
+        f"the earlier definition of {cls.__name__}"
     )
 
 

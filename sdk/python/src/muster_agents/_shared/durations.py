@@ -16,7 +16,7 @@ _TERMS = re.compile("".join(f"(?:{_NUMBER} ?(?:{names})(?:,? )?)?" for names in 
 _ISO_8601 = re.compile(f"p(?:{_NUMBER}w)?(?:{_NUMBER}d)?(?:t(?:{_NUMBER}h)?(?:{_NUMBER}m)?(?:{_NUMBER}s)?)?")
 _MISLEADING = {
     r"^[\d., ]+M(?![A-Za-z])": "M is ambiguous: write `m` for minutes. For months, use a number of days, such as 30d",
-    r"\d,\d{3}(?!\d)": "a comma before three digits is ambiguous: write a number such as 3600s or 3.6s",
+    r"\d,\d{3}(?!\d)": "the comma is ambiguous: instead of 3,600s, write 3600s or 3.6s",
     r"(?i)\d ?(mo|y)|^p\d+m": "months and years have no fixed length: give days, such as 30d",
     r"(?i)[a-z:] ?[\d.]+$": "the last number is ambiguous without a unit: add a unit to each number, as in 1h30m",
 }

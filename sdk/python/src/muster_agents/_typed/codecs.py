@@ -47,8 +47,8 @@ def check_classes(codec: Codec, value: Any, form: Any) -> None:
         if own in declared and other in declared and own != other and not isinstance(sent, type(read)):
             raise Misfit(
                 path,
-                f"{own} would be read as {other}, because the JSON fits both classes. Give both classes "
-                "a Literal field, with a different value in each class",
+                f"a value of the class {own} would be decoded as {other}, because the JSON fits both "
+                "classes. Give both classes a Literal field, with a different value in each class",
             )
         read_items = _items_of(read)
         for name, item in _items_of(sent).items():

@@ -31,8 +31,8 @@ def declared_type(capability: str, handler: Callable[..., Any]) -> TaskType | No
     if outer is None:
         if inner and _may_be_passed_on(handler, inner):
             log.warning(
-                "The handler of %r will be called without its input. A decorator that takes *args hides "
-                "the handler's parameter %r from the library. To declare the input explicitly, "
+                "The handler of %r will be called without its input. The handler's decorator uses "
+                "*args, so the library cannot see the parameter %r. To declare the input explicitly, "
                 "pass a TaskType to worker.task.",
                 capability,
                 inner.name,

@@ -62,9 +62,9 @@ async def _call_hook(label: str, hook: Callable[..., Any], /, *args: Any, **kwar
     # Hooks that are a dataclass are reached through their agent, and may change their own fields.
     if any("hooks" not in path[:-1] for _, path, _ in before.changes()):
         raise Fatal(
-            f"the {label} changed an agent or a list that it received as an argument. A replay skips hooks, so "
-            "the change would be lost. To vary tools, use `is_enabled`. To vary instructions, pass a function as "
-            "`instructions`. To edit the model's input, use `call_model_input_filter`"
+            f"the {label} changed one of its arguments (an agent or a list). A replay skips hooks, so "
+            "the change would be lost. To vary tools, use `is_enabled`. To vary instructions, pass a "
+            "function as `instructions`. To edit the model's input, use `call_model_input_filter`"
         )
 
 

@@ -60,8 +60,8 @@ class Memory:
         if place is not None and place < len(namesakes):
             return namesakes[place]
         log.warning(
-            "task %s: the previous turn ended with the OpenAI agent %r, but that agent is no longer in any "
-            "`handoffs` list. This turn starts with the agent %r instead",
+            "task %s: the OpenAI agent %r was active at the end of the previous turn, but is no longer "
+            "in any `handoffs` list. This turn starts with the agent %r instead",
             self._task.id,
             name,
             self._agent.name,

@@ -205,8 +205,9 @@ class Recorder:
         async def invoke_as_step(context: RunContextWrapper[Any], arguments: str) -> None:
             if await original.on_invoke_handoff(context, arguments) is not target:
                 raise Fatal(
-                    f"{original.tool_name} returned a different agent than the one passed to handoff(), "
-                    "which Muster cannot replay. Call handoff() once for each possible target agent"
+                    f"{original.tool_name} returned a different agent than the one passed to handoff(). "
+                    "Muster cannot replay that choice. Define a separate handoff() for each possible "
+                    "target agent"
                 )
 
         async def invoke(context: RunContextWrapper[Any], arguments: str) -> Agent[Any]:

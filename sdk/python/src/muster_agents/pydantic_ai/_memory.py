@@ -38,8 +38,9 @@ def keep_messages(task: Task, name: str, messages: list[ai.ModelMessage], files:
     if name in task._attempt.states:
         # Neither run has all of the turn, and one agent must not get the other's system prompt.
         log.warning(
-            "task %s: two runs share the memory %r in one turn. They would overwrite each other's messages, so "
-            "Muster cleared that memory. Pass a different `memory` name to each call to run().",
+            "task %s: run() was called twice in one turn with memory=%r. The calls would overwrite each "
+            "other's messages, so Muster cleared that memory. Pass a different `memory` name to each "
+            "call to run().",
             task.id,
             name,
         )

@@ -134,7 +134,7 @@ def _refusals(
         yield reason
     if isinstance(capability, HandleDeferredToolCalls) and capability._takes_token(capability.handler):
         yield (
-            "the `handler` function takes a token parameter, which Muster does not support. Remove that "
+            "its `handler` function takes a token parameter, which Muster does not support. Remove that "
             "parameter. To wait for a person, call `task.approve` or `task.ask` instead"
         )
     if operations and not capability.id:

@@ -96,7 +96,7 @@ export class Database {
     const handle = (this.#handle ??= this.#open());
     // After some errors, such as a full database, SQLite has rolled back by itself.
     if (this.#depth > 0 && !isInTransaction(handle))
-      throw new Error("An earlier error has rolled the transaction back");
+      throw new Error("The transaction was rolled back because of an earlier error");
     const wasChanged = this.file.isChanged;
     const wasEmpty = this.file.bytes === 0;
     if (this.#bindsIntegers)
