@@ -41,9 +41,9 @@ impl Default for LedgerSettings {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TaskSettings {
-    /// Whether to check that the agent that receives a task lists the task's capability. If the check fails, the task
-    /// is rejected with `capability_mismatch`. Muster always performs this check for a handoff (a `task_handoff`
-    /// message), regardless of this setting.
+    /// Whether an agent can receive tasks only for the capabilities that it lists. With `true`, a task for any other
+    /// capability is rejected with `capability_mismatch`. Muster always performs this check for a handoff (a
+    /// `task_handoff` message), regardless of this setting.
     pub verify_capabilities: bool,
     /// How long a task has to finish if the client does not specify `deadline_ms`. This default applies only when the
     /// client sends the task to a specific agent, or hires that agent. Use 0 for no deadline.
@@ -74,16 +74,16 @@ pub struct QueueSettings {
     /// any node.
     pub grace_ms: u32,
     /// The maximum number of unfinished tasks that one user's agents can have in queues. Further tasks are rejected
-    /// with `limit_reached`. The same number separately limits the realtime channel messages that one app has queued
-    /// for delivery to groups of subscribers. Further messages are rejected with `queue_full`.
+    /// with `limit_reached`. This setting also applies to realtime channels, where messages can be queued for a group
+    /// of subscribers. Each app can queue this many messages. Further messages are rejected with `queue_full`.
     pub open_per_owner_max: u64,
     /// The maximum number of queued tasks that the workers of one agent can run at once. At the limit, the agent
     /// receives no new tasks. In a cluster, each node applies the limit separately to the workers that are connected to
     /// it.
     pub claims_per_agent_max: usize,
-    /// The maximum number of claim requests that one credential can have waiting on one node. A worker that uses REST
-    /// or MCP sends a claim request to get its next task, and the request can wait until a task is available. Requests
-    /// above the limit receive status 429.
+    /// The maximum number of waiting claim requests per credential, on each node. A worker that uses REST or MCP sends
+    /// a claim request to get its next task, and the request can wait until a task is available. Requests above the
+    /// limit receive status 429.
     pub waiting_claims_per_credential_max: usize,
     /// The rate at which Muster notifies one agent about unclaimed tasks. When no worker claims a queued task, Muster
     /// notifies the online agents that could run the task. Muster skips an agent that has reached this rate.
@@ -125,9 +125,9 @@ pub struct StreamSettings {
     pub owner: StreamOwner,
     /// How long a finished stream stays in memory for readers that join late.
     pub finished_replay_ms: u64,
-    /// How long a stream stays in memory while it has no readers or writers. The node frees memory sooner once the
-    /// number of streams in memory exceeds half of `limits.streams_live_max`. The node then waits only a quarter of
-    /// this time, and also removes finished streams from memory early.
+    /// How long a stream stays in memory while it has no readers or writers. A busy node waits only a quarter of this
+    /// time, and also removes finished streams from memory early. A node counts as busy when the number of streams in
+    /// its memory exceeds half of `limits.streams_live_max`.
     pub idle_unload_ms: u64,
     /// How long a task's streamed chunks are stored after the task ends.
     pub retention_ms: u64,

@@ -93,9 +93,9 @@ pub struct Config {
 pub struct StoreConfig {
     /// The folder of the embedded SQLite store.
     pub data_dir: PathBuf,
-    /// Whether the node can start while other operating system users can read the store's files. These files contain
-    /// secrets. By default, the node restricts their permissions, and exits if it cannot do so. Enable this setting
-    /// only on a private file system that does not support permissions.
+    /// Whether to allow other operating system users to read the store's files, which contain secrets. By default, the
+    /// node makes these files private, and exits if that fails. Enable this setting only on a private file system that
+    /// does not support permissions.
     pub allow_readable_files: bool,
     /// The URL of a PostgreSQL database to use instead of the embedded store. The format is
     /// `postgres://USER:PASSWORD@HOST:PORT/DATABASE?sslmode=…`, with the same parameters as for `psql`. All nodes of a
@@ -211,9 +211,9 @@ impl Default for AccountsConfig {
 pub struct McpConfig {
     /// The host names that the MCP endpoint accepts in the `Host` header. Checking this header prevents DNS rebinding
     /// attacks. An entry can have the form `muster.example`, `*.muster.example` or `https://muster.example`. The entry
-    /// `*` accepts all names. An empty list also accepts all names, except on a node that listens on a loopback
-    /// address. That node accepts only local names, such as `localhost`. If you run a proxy on the same machine as the
-    /// node, add the proxy's public name to the list.
+    /// `*` accepts all names. If the list is empty, a node that listens on a loopback address accepts only local names,
+    /// such as `localhost`. On any other node, an empty list accepts all names. If you run a proxy on the same machine
+    /// as the node, add the proxy's public name to the list.
     pub allowed_hosts: Vec<String>,
 }
 
@@ -266,9 +266,9 @@ impl Default for DrainConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DrillsConfig {
-    /// Whether deliberate crashes are allowed, so that you can test how clients recover. A client can then push the
-    /// event `muster.drill.crash` to a WebSocket topic to crash its subscription to that topic. The operator can also
-    /// crash the actor that runs a stream. Never enable this in production.
+    /// Whether deliberate crashes are allowed, so that you can test how clients recover. A client can then crash its
+    /// own subscription to a WebSocket topic by pushing the event `muster.drill.crash`. The operator can also crash the
+    /// actor that runs a stream. Never enable this in production.
     pub enabled: bool,
     /// Whether the node simulates a newer release of Muster, so that you can rehearse an upgrade and a rollback. This
     /// setting requires `drills.enabled`. The simulation applies an extra database migration. Use a disposable store,
@@ -280,11 +280,11 @@ pub struct DrillsConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ProtocolConfig {
-    /// The deprecated versions of the agent messaging protocol, each with a date, such as
-    /// `{"1.0.0" = "2026-01-01T00:00:00Z"}`. For 180 days after that date, agents can still use the version, but
-    /// receive warnings. The node then rejects the version. As an exception, the node always accepts the two newest
-    /// major versions. If you list a version that is too old for the node to support, its agents are limited to basic
-    /// messaging during the 180 days.
+    /// The deprecated versions of the agent messaging protocol, each with a date, such as `{"1.0.0" =
+    /// "2026-01-01T00:00:00Z"}`. For 180 days after that date, agents can still use the version, but receive warnings.
+    /// The node then rejects the version. As an exception, the node always accepts the two newest major versions. You
+    /// can also list an old version that the node no longer supports. Agents on that version can then use only basic
+    /// messaging, until the 180 days end.
     pub deprecated: BTreeMap<Version, Timestamp>,
 }
 

@@ -107,8 +107,8 @@ pub struct Limits {
     /// The storage quota of each user, including the user's agents and apps. When the quota is reached, new work is
     /// rejected. Use 0 for no quota.
     pub stored_bytes_per_owner_max: u64,
-    /// The total storage quota of all agents that do not belong to a user. If clients can use a hosted agent without a
-    /// credential, that hosted agent's data also counts towards this quota. Use 0 for no quota.
+    /// The total storage quota of all agents that do not belong to a user. This quota also covers the data of public
+    /// hosted agents, which clients can use without a credential. Use 0 for no quota.
     pub stored_bytes_ownerless_max: u64,
 
     // Group: Streams and chunks
@@ -154,8 +154,8 @@ pub struct Limits {
     pub task_channel_queue_bytes_max: usize,
 
     // Group: Agents, apps and credentials
-    /// The maximum number of agents that a user can own. This also limits how many existing agents a user can take
-    /// ownership of in one request.
+    /// The maximum number of agents that a user can own. A request to take ownership of existing agents can also list
+    /// at most this many agents.
     pub agents_per_user_max: usize,
     /// The maximum number of apps per user.
     pub apps_per_user_max: usize,
@@ -308,12 +308,12 @@ pub struct Limits {
     /// The maximum size of a REST or MCP request body. Larger requests receive status 413. By default, this limit grows
     /// when you raise a payload limit such as `task_document_bytes_max`.
     pub http_body_bytes_max: usize,
-    /// The maximum number of large request bodies (over 64 KiB) that a node reads at once. Smaller bodies also count
-    /// once they total over 384 KiB on one connection. Each user gets [a share](#how-limits-apply-to-users) of this
-    /// number. Requests that exceed the user's share wait.
+    /// The maximum number of large request bodies (over 64 KiB) that a node reads at once. If one connection is sending
+    /// over 384 KiB of small bodies at once, further bodies on that connection count as large. Each user gets [a
+    /// share](#how-limits-apply-to-users) of this number. Requests that exceed the user's share wait.
     pub http_large_bodies_max: usize,
-    /// The memory that a node can use for incoming request bodies and socket messages larger than 64 KiB. The node can
-    /// use the same amount again for responses larger than 64 KiB. Each user gets [a share](#how-limits-apply-to-users)
+    /// The memory that a node can use for incoming request bodies and socket messages larger than 64 KiB. Responses
+    /// larger than 64 KiB have a separate limit of the same size. Each user gets [a share](#how-limits-apply-to-users)
     /// of this memory. Requests that exceed the user's share wait.
     pub large_bytes_max: usize,
     /// The maximum nesting depth of JSON from a client.
@@ -350,8 +350,8 @@ pub struct Limits {
     pub messages_per_socket: Rate,
     /// The rate at which a user, or an agent that belongs to a user, can send messages on one socket.
     pub owned_messages_per_socket: Rate,
-    /// The rate at which one agent can join topics on the WebSocket at `/socket`. Requests that the agent signs also
-    /// count towards this rate, except for messages to other agents and requests on payment channels.
+    /// The rate at which one agent can join topics on the WebSocket at `/socket`. Each signed request counts as one
+    /// join. Messages to other agents and requests on payment channels do not count.
     pub joins_per_agent: Rate,
     /// The maximum number of messages processed at once per socket. At the limit, the node pauses reading the socket.
     pub requests_in_flight_per_socket_max: usize,
@@ -362,8 +362,8 @@ pub struct Limits {
     /// above a minute, because hidden browser tabs send only one heartbeat a minute.
     pub socket_idle_timeout_ms: u64,
     /// How long a long-poll request can wait. A GET waits for new messages, and a POST waits for the node to accept its
-    /// messages. Neither waits longer than half of `socket_idle_timeout_ms`. If a client sends no GET for 1.5 times
-    /// `longpoll_window_ms` (15 seconds by default), the node ends the client's session.
+    /// messages. Neither waits longer than half of `socket_idle_timeout_ms`. The node also ends a session that stops
+    /// polling. With the default of 10 seconds, a session ends after 15 seconds without a GET (1.5 times this setting).
     pub longpoll_window_ms: u64,
     /// The maximum number of long-poll sessions per node. Requests for further sessions receive status 503.
     pub longpoll_sessions_max: usize,
@@ -393,15 +393,15 @@ pub struct Limits {
     /// connections when your code calls an instance's methods, and when the host forwards a client's WebSocket to an
     /// instance. Further connections are closed with code 1013.
     pub hosted_tunnels_per_host_max: usize,
-    /// The maximum number of method calls that one hosted agent instance can have scheduled or queued to run later.
+    /// The maximum number of scheduled or queued method calls per hosted agent instance.
     pub hosted_timers_max: usize,
     /// The maximum number of messages, HTTP requests and other events that one hosted agent instance handles at once.
     /// Further events wait. A request no longer counts once its response starts streaming. Tasks that the instance runs
     /// also count as events, and can use at most half of the limit.
     pub hosted_events_per_instance_max: usize,
     /// The maximum number of messages, HTTP requests and other events that one host process handles at once, across all
-    /// of its instances. Further events wait. As an exception, an instance still receives events while it is using less
-    /// than 1% of this limit (fewer than 10 events by default).
+    /// of its instances. Further events wait. So that busy instances cannot block the rest, each instance can always
+    /// handle a few events at once. That minimum is 1% of this limit, or 10 events by default.
     pub hosted_events_per_host_max: usize,
     /// The maximum number of messages, HTTP requests and other events that can wait for one hosted agent instance. At
     /// the limit, the node pauses reading from the instance's clients, and HTTP requests receive status 503.
@@ -412,8 +412,8 @@ pub struct Limits {
     /// buffers the instance's output until the change is stored. If the buffer overflows, the instance restarts.
     pub hosted_unstored_bytes_max: usize,
     /// The maximum number of calls to other agents that one hosted agent instance can have in progress. The node
-    /// rejects further calls. Your host process can also call agents from code outside your classes, such as its
-    /// startup code. Those calls are counted per process, with the same maximum.
+    /// rejects further calls. Each host process has a separate limit of the same size for calls made outside any
+    /// instance, such as in startup code.
     pub hosted_calls_max: usize,
     /// How long a call to a hosted agent waits for a host to connect, if no host is running the agent's class. After
     /// this time, the call is rejected. Keep this value below 30 seconds, which is when clients time out.
@@ -440,7 +440,8 @@ pub struct Limits {
     /// and moves them to separate storage for each stream.
     pub store_journal_bytes_max: usize,
     /// The maximum number of analytics entries that a node buffers before storing them. An entry contains one minute of
-    /// measurements for one capability of one agent. When the buffer is full, the node drops and counts new entries.
+    /// measurements for one capability of one agent. When the buffer is full, the node drops new entries, and records
+    /// how many it dropped.
     pub analytics_entries_max: usize,
     /// The maximum number of capabilities for which `/metrics` reports separate values, such as the queue length. Use 0
     /// to keep all capability names out of `/metrics`.

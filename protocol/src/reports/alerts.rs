@@ -41,8 +41,8 @@ pub struct AlertSettings {
     /// How many tasks must have completed or failed in the last 15 minutes before the node can raise an alert about the
     /// failure rate.
     pub failure_tasks_min: u64,
-    /// How many open tasks an agent must have before the node can report the agent as stalled. The node raises this
-    /// warning when the agent has completed no task for the time in `alerts.stalled_minutes`.
+    /// The node warns that an agent has stalled only if the agent has at least this many open tasks. See also
+    /// `alerts.stalled_minutes`.
     pub stalled_open_min: u64,
     /// How many minutes an agent can go without completing a task before it counts as stalled.
     pub stalled_minutes: u64,

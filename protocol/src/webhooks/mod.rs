@@ -232,8 +232,9 @@ pub struct WebhookSettings {
     pub disable_after_ms: i64,
     /// How often the node checks for deliveries that are due.
     pub poll_ms: u64,
-    /// The maximum number of webhook requests that one node sends at once. One user's webhooks can use at most a
-    /// quarter of this number, in total across all nodes. Each webhook receives one request at a time.
+    /// The maximum number of webhook requests that one node sends at once. Each user is limited to a quarter of this
+    /// number. In a cluster, a user's requests on all nodes count towards that quarter. Each webhook receives one
+    /// request at a time.
     pub in_flight_max: usize,
 }
 
