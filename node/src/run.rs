@@ -182,8 +182,8 @@ async fn open_store(config: &Config) -> Result<(Arc<dyn Store>, Arc<dyn FigureSt
         let folder = store.data_dir.display();
         tracing::warn!(
             "this node is using an empty PostgreSQL database. Your earlier data is still in {folder}. To \
-             copy that data to PostgreSQL, stop this node and run exactly this command: muster store copy \
-             --from {folder} --to store.url"
+             copy that data to PostgreSQL, stop this node and run this command (type `store.url` \
+             literally): muster store copy --from {folder} --to store.url"
         );
     }
     let figures = opened.figures(limits)?;
@@ -254,8 +254,7 @@ async fn operator(
         if is_guessable {
             tracing::warn!(
                 "the operator token has fewer than 20 characters and could be guessed. Choose a longer \
-                 token. To protect a short token, Muster temporarily blocks an IP address after too many \
-                 failed logins"
+                 token. Until you do, Muster temporarily blocks an IP address after too many failed logins"
             );
         }
         return Ok((OperatorToken { hash: secret.hash(), is_guessable }, None));

@@ -150,7 +150,7 @@ class EncodingTest(unittest.TestCase):
             total: int
 
         self.check_kept([Local(1)], declared=declared_by("a", returning(list[Local])))
-        with self.assertRaisesRegex(Fatal, "add the class to the function's return annotation"):
+        with self.assertRaisesRegex(Fatal, "add the class to the return annotation"):
             encode_result("the result", Local(1))
 
     def test_each_reading_of_a_result_is_a_copy_of_its_own(self):

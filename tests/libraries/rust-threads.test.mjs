@@ -80,7 +80,7 @@ describe("threads in a Rust worker", { concurrency: 3 }, () => {
       [{ env: { MUSTER_DRAIN_SECONDS: "-1" } }, /MUSTER_DRAIN_SECONDS must be a number of seconds/],
       [{ env: { MUSTER_PROBE_PORT: "70000" } }, /MUSTER_PROBE_PORT must be a port number/],
       [{ name: "a\nb" }, /name must have 1 to 200 characters/],
-      [{ stickyMs: 3_600_001 }, /sticky wait of 'script' must be at most an hour/],
+      [{ stickyMs: 3_600_001 }, /sticky_for.* 'script' must be at most an hour/],
     ]) {
       const worker = project.startWorker(settings);
       assert.equal(await worker.ended, 1);

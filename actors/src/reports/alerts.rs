@@ -312,7 +312,7 @@ impl Alerts {
         match self.context.store.agent(agent).await {
             Ok(agent) if agent.owner.is_some() => self.publish(AnalyticsScope::User(agent.owner), alert),
             Ok(_) => {}
-            Err(error) => tracing::warn!(%error, "cannot read an agent's owner for an alert"),
+            Err(error) => tracing::warn!(%error, "cannot look up an agent's owner while preparing an alert"),
         }
     }
 

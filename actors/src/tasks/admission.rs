@@ -63,7 +63,7 @@ impl Admission {
 
     pub(crate) fn require_capabilities(&self, provider: &Agent, capability: &str) -> Result<(), Refusal> {
         if provider.handlers.has_trigger(capability) {
-            let message = "is a name that Muster reserves for delivering messages, offers or votes. Choose another \
+            let message = "has a value that Muster reserves for delivering messages, offers or votes. Choose another \
              capability";
             return Err(Refusal::field(ErrorCode::InvalidPayload, "capability", message));
         }

@@ -37,8 +37,8 @@ impl RetryChecks {
         }
         if let Some(child) = self.context.store.separately_retried_descendant(old.id).await? {
             return refused(format!(
-                "a child of this task is being retried as {child}. Wait for that retry to end, or \
-                 cancel it, before you retry this task"
+                "a child of this task is already being retried. Wait for the task {child} to end, or cancel \
+                 it"
             ));
         }
         Ok(())

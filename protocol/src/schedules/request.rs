@@ -251,8 +251,8 @@ impl Definition {
         if task.up_to.is_some() {
             return Err(invalid(
                 "up_to",
-                "cannot be used in a schedule. Instead, schedule a task whose handler submits the paid work \
-                 with `up_to`",
+                "cannot be used in a schedule. Schedule an unpaid task instead. In that task's handler, \
+                 submit the paid task with `up_to`",
             ));
         }
         if task.external_client.is_some() {

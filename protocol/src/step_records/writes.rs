@@ -53,7 +53,7 @@ fn check(record: &mut StepRecord, limits: &Limits) -> Result<(), Refusal> {
     if record.parent.is_some_and(|parent| parent >= record.number) {
         return Err(refused(
             ErrorCode::InvalidPayload,
-            "the `number` field of a step record must be greater than the record's `parent` field",
+            "a step record's `number` must be greater than the number of its parent record (`parent`)",
         ));
     }
     record.error = record.error.take().map(|error: Json| fit_error(error, limits.task_error_bytes_max));
@@ -122,7 +122,7 @@ mod tests {
         assert!(refusal_of(StepRecord { number: 11, ..first.clone() }).contains("steps_per_task_max"));
         let large = StepRecord { result: Some(Json::of("large")), ..first.clone() };
         assert!(refusal_of(large).contains("step_result_bytes_max"));
-        assert!(refusal_of(StepRecord { parent: Some(1), ..first }).contains("the record's `parent`"));
+        assert!(refusal_of(StepRecord { parent: Some(1), ..first }).contains("its parent record"));
     }
 
     #[test]

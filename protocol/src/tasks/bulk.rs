@@ -92,8 +92,7 @@ impl BulkRequest {
         if self.capability.is_some() && selection.tags.iter().any(|(name, _)| name == CAPABILITY) {
             return Err(invalid(
                 "capability",
-                "the request filters by capability twice: in this field and in `tags`. Remove one of the two \
-             filters",
+                "the request specifies a capability in both `capability` and `tags`. Remove one of the two",
             ));
         }
         selection.tags = Tags::from_iter(capability).with(&selection.tags);

@@ -91,8 +91,8 @@ impl DeferRequest {
         if worker.owner.is_none() && !has(&worker.capabilities, &capability) {
             return Err(misfit(
                 "capability",
-                "this agent has no owner, so it cannot give a cleanup to another agent. Use one of this \
-                 agent's own capabilities",
+                "an agent without an owner must run its own cleanups. Use one of this agent's own \
+                 capabilities",
             ));
         }
         let (step, when) = (id_of(&[self.step.as_bytes()]), self.when.unwrap_or_default());

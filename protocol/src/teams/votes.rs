@@ -92,7 +92,7 @@ impl Change {
         if key.is_some() && self.team.vote_keys.len() >= KEYS_MAX {
             let message = format!(
                 "the vote was not created, because the team already has {KEYS_MAX} recent votes with a \
-                 `key`. A vote counts until one day after it closes. Retry later, or omit `key`"
+                 `key`. A key is freed one day after its vote closes. Retry later, or omit `key`"
             );
             return Err(Refusal::saying(ErrorCode::LimitReached, message));
         }

@@ -199,8 +199,8 @@ impl UsageReport {
             }
             if wanted > cap.max && cap.max > 0 {
                 let message = format!(
-                    "you requested more `{}` than the total limit of the rule '{}'. Request less, or raise \
-                     the rule's limit",
+                    "the requested `{}` amount exceeds the total limit of the rule '{}'. Request less, or \
+                     raise the rule's limit",
                     need.meter, need.name
                 );
                 return Some(Verdict::Refused(Refusal::field(ErrorCode::InvalidPayload, "amounts", message)));

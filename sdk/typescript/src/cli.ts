@@ -79,8 +79,8 @@ async function startProject(options: Options, loneFile?: string): Promise<Starte
   const file = options.config ?? findConfig();
   if (file && loneFile)
     throw new Error(
-      `${loneFile} must run as part of its Cloudflare project. Run muster-agents without a file ` +
-        `argument. The command then reads ${file}`,
+      `${loneFile} must run as part of its Cloudflare project. Omit the file argument, so that ` +
+        `muster-agents loads the project from ${file}`,
     );
   if (options.as)
     throw new Error(

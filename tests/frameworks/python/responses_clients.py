@@ -21,7 +21,7 @@ async def failure_of(running):
     try:
         return await running
     except (openai.APIError, pydantic_ai.ModelAPIError) as error:
-        return "cannot retract streamed text" in str(error)
+        return "Discard the partial answer" in str(error)
 
 
 async def with_openai():

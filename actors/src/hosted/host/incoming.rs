@@ -35,8 +35,8 @@ impl Host {
             FromHost::Tunnel(number, frame) => {
                 drop(state);
                 let tunnels = self.tunnels.as_ref().ok_or(
-                    "this host cannot connect to hosted agents, because some nodes run an older release. \
-                     Upgrade every node",
+                    "code on this host cannot open connections to other agents, because some nodes run an \
+                     older release. Upgrade every node",
                 )?;
                 return tunnels.handle_frame(number, frame, &self.classes);
             }
@@ -107,7 +107,7 @@ impl Host {
             }
             HostRequest::Agent(_) => Problem {
                 why: format!(
-                    "a host can have at most {most} calls to agents in progress. Retry when a call has finished"
+                    "a host can make at most {most} concurrent calls to agents. Retry when a call has finished"
                 ),
                 retry: true,
             },

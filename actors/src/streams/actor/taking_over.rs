@@ -28,7 +28,7 @@ impl State {
         let head = match result {
             Ok(head) => head,
             Err(error) => {
-                tracing::warn!(%error, task = %self.task.id, "cannot record in the store that this node now owns a stream");
+                tracing::warn!(%error, task = %self.task.id, "cannot take over a stream, because a write to the store failed");
                 self.look_again(myself, now_ms);
                 return;
             }

@@ -251,7 +251,7 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
         }
         (Some(_), None) => {
             let message =
-                "needs the X-Agent-ID header. Set that header to the agent whose tasks you want to list";
+                "to use this filter, set the X-Agent-ID header to the agent whose tasks you want to list";
             return Err(Refusal::field(ErrorCode::InvalidPayload, "role", message).into());
         }
     }

@@ -59,8 +59,8 @@ pub async fn revoke(sql: &Sql<'_>, trusted: &[String]) -> Result<(), Failure> {
         }
         let role = grant.role();
         sql.batch(&format!("REVOKE ALL ON {} FROM {role} CASCADE", grant.relations)).await?;
-        tracing::warn!(%role, "Muster revoked a PostgreSQL role's privileges, because Muster's tables contain secrets. To let a \
-         role keep its privileges, add the role to `store.trusted_roles`");
+        tracing::warn!(%role, "Muster revoked an untrusted PostgreSQL role's access to Muster's tables, which contain secrets. To \
+         let a role keep its privileges, add the role to `store.trusted_roles`");
     }
     sql.batch("COMMIT").await
 }

@@ -129,9 +129,9 @@ impl Database {
         migrated.map_err(|error| privileges::explained(error, &target))?;
         if pool.read(|c| async move { was_copied(&Sql::Postgres(&c)).await }).await? {
             tracing::warn!(
-                "this store was copied, and the copy may contain newer data. Start the node on the copy. If \
-                 you intend to keep using this store, turn off this warning with the SQL statement \
-                 `{UNMARK_COPIED}`"
+                "this store was copied to another database, and may now be out of date. Configure the node \
+                 to use that database. If you intend to keep using this store, turn off this warning with \
+                 the SQL statement `{UNMARK_COPIED}`"
             );
         }
         let life =

@@ -72,8 +72,9 @@ impl Database {
         let mark = folder.join(folder::COPIED);
         if mark.exists() {
             tracing::warn!(
-                "this store was copied, and the copy may contain newer data. Start the node on the copy. If \
-                 you intend to keep using this store, delete {} to remove this warning",
+                "this store was copied to another database, and may now be out of date. Configure the node \
+                 to use that database. If you intend to keep using this store, delete {} to remove this \
+                 warning",
                 mark.display()
             );
         }

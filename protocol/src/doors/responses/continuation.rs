@@ -194,8 +194,7 @@ impl Request {
         if given.keys().any(|index| asked.iter().all(|asked| asked.index != *index)) {
             return Err(invalid(
                 "input",
-                "must answer only the tool calls and approval requests of the previous response. \
-                 Remove any other tool results and approvals",
+                "has a tool result or approval that the previous response did not request. Remove that item",
             ));
         }
         let said = self.said();

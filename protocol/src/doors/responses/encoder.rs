@@ -25,8 +25,8 @@ use crate::tasks::record::amounts::Amounts;
 use crate::tasks::record::questions::Question;
 use crate::tasks::record::{Ending, Task, TaskStatus};
 
-const RESTARTED: &str = "the worker was lost while it was answering. Muster cannot retract streamed text \
-    from this client, so discard the partial answer. Then send the request again";
+const RESTARTED: &str =
+    "the worker was lost while it was answering. Discard the partial answer, and send the request again";
 
 pub struct ResponseEncoder {
     head: Head,

@@ -60,7 +60,7 @@ impl Reference {
 }
 
 fn not_found(place: usize) -> Refusal {
-    let message = format!("must refer to an item in one of your unexpired responses. {ADVICE}");
+    let message = format!("the item was not found, or its response has expired. {ADVICE}");
     Refusal::saying(ErrorCode::NotFound, message).named(format!("input[{place}].id"))
 }
 

@@ -216,9 +216,7 @@ impl Document {
             return Err("the client and the provider are the same agent".into());
         }
         if self.public_keys.len() != 2 {
-            return Err(
-                "the agreement must contain only the public keys of the client and the provider".into()
-            );
+            return Err("`public_keys` must contain only the client's key and the provider's key".into());
         }
         let terms = self.terms_digest()?;
         if Digest::of_json(&self.terms).ok() != Some(terms) {

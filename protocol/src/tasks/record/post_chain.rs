@@ -45,9 +45,8 @@ impl PostChain {
     pub fn extended(self, used: &Amounts) -> Result<Self, Refusal> {
         if self.is_long() && self.budget.iter().any(|(meter, max)| used.get(meter) >= Some(max)) {
             let message = format!(
-                "cannot post another turn, because the budget ({}) is spent. Turns that are created with \
-                 task.post() share the budget of the task that started them. To allow more turns, give the \
-                 first task a larger budget",
+                "cannot post another turn, because the budget ({}) is spent. All posted turns share the \
+                 original task's budget. To allow more turns, give the original task a larger budget",
                 self.budget
             );
             return Err(Refusal::saying(ErrorCode::BudgetSpent, message));

@@ -38,7 +38,7 @@ close_codes! {
     ProtocolError = 1002, "The client violated the WebSocket protocol, or was idle for too long. Reconnect, and send heartbeats.";
     InvalidText = 1007, "A text message was not valid UTF-8. Check the client's encoding.";
     TooBig = 1009, "A message was too large, or had too many fragments. Send smaller messages.";
-    Undecodable = 1011, "The client sent an invalid Phoenix message, or an internal server error occurred. Check the close reason, and reconnect.";
+    Undecodable = 1011, "Either the client's Phoenix message was invalid, or the server had an internal error. Check the close reason, and reconnect.";
     Restart = 1012, "The node is shutting down. Reconnect.";
     Overloaded = 1013, "The client read too slowly. Reconnect, and read messages as they arrive.";
     InvalidToken = 4001, "The key or token for the realtime API is invalid or revoked. Reconnect with a different credential.";
@@ -46,7 +46,7 @@ close_codes! {
     OutOfReach = 4003, "The app's key allows none of this token's channels. Create a token with a channel that matches the key's `channel_patterns`.";
     TooManyConnections = 4010, "The app has reached its limit of connections to the realtime API. Reconnect after 30 seconds.";
     TooManyMessages = 4011, "The connection to the realtime API exceeded its rate limit. Reconnect, and send frames more slowly.";
-    Removed = 4020, "The app disconnected this peer from the realtime API. Reconnect only if the app still allows the peer.";
+    Removed = 4020, "The app closed your connection to the realtime API. Reconnect only if you still have access.";
     Unsupported = 4400, "The client tried to connect to a hosted agent with an option that Muster does not support. Read the close reason, and remove that option.";
     NoCredential = 4401, "The hosted agent requires a credential, and the client did not send one that grants access. Reconnect with a valid key or token.";
     ForeignClass = 4403, "Your host cannot register a class of hosted agents. Either another user owns a class with that name, or you have too many classes. Rename the class, or delete unused classes.";

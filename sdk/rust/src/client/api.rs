@@ -197,7 +197,11 @@ impl Api {
 
     pub fn unreachable(&self, why: impl Display) -> Error {
         let (url, route) = (&self.url, self.http.route());
-        let first = if route.is_empty() { "start it with `muster dev`" } else { "add its host to NO_PROXY" };
+        let first = if route.is_empty() {
+            "start it with `muster dev`"
+        } else {
+            "add Muster's host name to NO_PROXY"
+        };
         let message = format!("Cannot reach Muster at {url}{route} ({why}): {first}, or correct MUSTER_URL.");
         Error::coded("unreachable", message).retryable_if(true)
     }

@@ -167,9 +167,8 @@ impl Client {
         let body = json!({ "peerId": user, "targets": targets, "metadata": claims, "tags": tags, "expiresInSec": seconds });
         match self.api.post("/v1/tokens", &body).await {
             Err(error) if error.code() == Some("unauthorized") => {
-                let advice = "This key is not allowed to create end-user tokens. Use the key that `muster init` \
-                     creates. If you set up the app yourself, use the key of the agent that submits the \
-                     app's tasks.";
+                let advice = "This key is not allowed to create end-user tokens. Use the key that `muster init` creates. \
+                 If you set up the app yourself, use the agent key of your backend.";
                 Err(Error::coded("unauthorized", format!("{advice} The server responded: {error}")))
             }
             issued => Ok(text(&issued?["token"]).to_owned()),

@@ -42,7 +42,9 @@ impl Task {
 async fn pay(task: &Task, operation: &Operation, amount: Amount) -> Result {
     let Operation { attempt, key, .. } = operation;
     let missing = || {
-        invalid_amount(format!("cannot charge {amount}: the client must set up_to when it submits the task"))
+        invalid_amount(format!(
+            "cannot charge {amount}: the client must set `up_to` when it submits the task"
+        ))
     };
     // A free charge is recorded too, because another agent may continue the task.
     let is_free = task.client() == attempt.agent.id;
@@ -54,7 +56,7 @@ async fn pay(task: &Task, operation: &Operation, amount: Amount) -> Result {
         let total = Amount(state.charged.unwrap_or(earlier).0 + amount.0);
         if let Some(up_to) = up_to.filter(|up_to| total > *up_to) {
             return Err(invalid_amount(format!(
-                "cannot charge {amount}: the total would be {total}, which is above the task's up_to \
+                "cannot charge {amount}: the total would be {total}, which is above the task's `up_to` \
                  limit of {up_to}"
             )));
         }

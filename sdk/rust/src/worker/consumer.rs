@@ -247,7 +247,7 @@ impl Consumer {
                 attempt.lost.run_until_cancelled(Box::pin(supervisor.run(handler))).await
             {
                 (attempt.log)(&format!(
-                    "task {}: cannot report the end of the attempt to the server: {error}",
+                    "task {}: cannot tell the server that the attempt has ended: {error}",
                     attempt.id()
                 ));
             }

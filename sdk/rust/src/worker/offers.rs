@@ -38,8 +38,8 @@ pub async fn bargain(task: Task, capability: String, price: Amount, floor: Amoun
         }
         let example = json!({ "capability": capability });
         Move::Reject(format!(
-            "this seller negotiates only the price. Set `terms` to one of the seller's negotiable \
-             capabilities, as in {example}"
+            "this seller negotiates only the price. `terms` must contain just the capability that you want \
+             to buy, as in {example}"
         ))
     };
     answer(&task, choose).await.map(|_| Value::Null)

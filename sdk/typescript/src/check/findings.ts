@@ -20,7 +20,7 @@ export interface Finding {
 }
 
 const NEW_VERSION = "Undo the change, or declare a new version and keep old workers until these tasks have ended.";
-const BY_HAND = "Manually compare the old and the new code for the part of the handler that was not checked.";
+const BY_HAND = "Part of the handler was not checked. Review your changes to that part by hand.";
 
 const finding = (verdict: Verdict, reason: string, step: string | null, problem: string, advice: string): Finding => ({
   verdict,
@@ -75,8 +75,8 @@ export function judge(attempt: CheckAttempt, streamed: Part[]): Finding {
       "The handler writes text that differs from the text already streamed, so clients would receive a mix of " +
       "both.";
     const advice =
-      "If the text varies from run to run, generate it inside a step. Did you change the text in the " +
-      `code? ${NEW_VERSION}`;
+      "If the text varies from run to run, generate it inside a step. Otherwise, your code has changed. " +
+      `${NEW_VERSION}`;
     return finding("diverges", "output_differs", null, problem, advice);
   }
   const [hiding] = unreached[0] ? failed : steps.filter(({ key }) => replay.records.inside(key).length > 0);

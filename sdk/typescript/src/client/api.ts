@@ -211,7 +211,7 @@ export class Api {
   unreachable(why: string): Unavailable {
     const proxy = this.#route?.proxy;
     const [route, advice] = proxy
-      ? [` through the proxy ${proxy}`, "add its host to NO_PROXY"]
+      ? [` through the proxy ${proxy}`, "add Muster's host name to NO_PROXY"]
       : ["", "start it with `muster dev`"];
     return new Unavailable(
       `Cannot reach Muster at ${this.url}${route} (${why}): ${advice}, or correct MUSTER_URL.`,

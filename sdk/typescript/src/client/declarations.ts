@@ -36,7 +36,7 @@ export async function declare<View>(
   const warnings: string[] = [];
   if (lost.length > 0) {
     const fields = lost.map((names) => names.join(".")).join(" and ");
-    const problem = `${fields} must not be undefined or NaN, and must not use a Map`;
+    const problem = `${fields} must not be undefined or NaN. If you passed a Map, use a plain object instead`;
     const stored = await readStored().catch((error: unknown) => {
       if (!(error instanceof NotFound)) throw error;
     });

@@ -387,8 +387,8 @@ export class Client {
     } catch (error) {
       if (!(error instanceof Unauthorized) || error.code === "unauthenticated") throw error;
       throw new Unauthorized(
-        "This key is not allowed to create end-user tokens. Use the key that `muster init` creates. If you set " +
-          "up the app yourself, use the key of the agent that submits the app's tasks. The server responded: " +
+        "This key is not allowed to create end-user tokens. Use the key that `muster init` creates. If " +
+          "you set up the app yourself, use the agent key of your backend. The server responded: " +
           `${error.message}`,
         error.code,
       );

@@ -58,7 +58,7 @@ export class Storage {
     return promised(() => {
       if (typeof key === "object") {
         if (!isPlain(key) && !isOwnClass(key))
-          throw new TypeError("put() takes a string and a value, or an object of entries.");
+          throw new TypeError("Call put(key, value) with a string key, or call put() with an object of entries.");
         const entries = Object.entries(key).filter(([, given]) => given !== undefined);
         return this.transactionSync(() => entries.forEach((entry) => this.kv.put(...entry)));
       }

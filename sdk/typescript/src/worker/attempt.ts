@@ -432,8 +432,8 @@ export class Attempt {
     // An exception in such a listener would end the process.
     this.failWith(
       new Fatal(
-        "a callback wrote output, but Muster cannot determine which step the output belongs to. To link the " +
-          "callback to a step, wrap the callback with Node's AsyncResource.bind() inside that step",
+        "a callback wrote output, but Muster cannot determine which step the output belongs to. Inside " +
+          "the step, wrap the callback with Node's AsyncResource.bind()",
       ),
     );
     throw new Interrupted();

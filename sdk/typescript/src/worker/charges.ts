@@ -28,9 +28,11 @@ export function requirePrice(attempt: Attempt, price: bigint): void {
 
 function refusalOf({ task }: Attempt, charged: bigint, amount: bigint): Fatal | undefined {
   const refused = `cannot charge ${toDecimal(amount)}`;
-  if (!task.up_to) return new Fatal(`${refused}: the client must set up_to when it submits the task`);
+  if (!task.up_to) return new Fatal(`${refused}: the client must set \`up_to\` when it submits the task`);
   const left = toMicros(task.up_to) - charged;
-  return amount > left ? new Fatal(`${refused}: only ${toDecimal(left)} of the task's up_to limit is left`) : undefined;
+  return amount > left
+    ? new Fatal(`${refused}: only ${toDecimal(left)} of the task's \`up_to\` limit is left`)
+    : undefined;
 }
 
 export async function charge(attempt: Attempt, given: Amount): Promise<void> {

@@ -301,7 +301,7 @@ export class Consumer implements Transport, Listener {
       this.#started.add(attempt);
       await supervise(attempt, handler, timeoutMs);
     } catch (error) {
-      console.error(`task ${attempt.task.id}: cannot report the end of the attempt to the server:`, error);
+      console.error(`task ${attempt.task.id}: cannot tell the server that the attempt has ended:`, error);
     }
     unwatch();
     if (this.#byTask.get(attempt.task.id) === attempt) this.#byTask.delete(attempt.task.id);

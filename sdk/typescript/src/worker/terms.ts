@@ -49,10 +49,7 @@ export function withTerms(plain: Registration, options: CapabilityOptions): Regi
   const price = toMicros(options.price ?? 0, "`price`");
   const floor = options.floor === undefined ? undefined : toMicros(options.floor, "`floor`");
   if (floor !== undefined && (price === 0n || floor > price))
-    throw new RangeError(
-      "`floor` is the lowest price that the worker accepts in a negotiation. Set `price` to a positive amount " +
-        "that is at least as high as `floor`",
-    );
+    throw new RangeError("`floor` requires a positive `price`, and must not be higher than `price`");
   if (price === 0n) return [options.handoffs ? { ...plain, terms: { handoffs: true } } : plain];
   const handler: Handler = (task) => {
     requirePrice(attemptOf(task), price);

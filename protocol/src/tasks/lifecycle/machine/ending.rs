@@ -46,7 +46,7 @@ impl Step<'_> {
                 )
             }
             None => match &self.work.refusal {
-                Some(refusal) => format!("{why}, after the provider's output was rejected: {refusal}"),
+                Some(refusal) => format!("{why}. Before that, the provider's output was rejected: {refusal}"),
                 None if self.work.phase == Phase::Parked => format!("{why} while the task was parked"),
                 None if rule.is_some() => why,
                 None => format!("{why} while no worker was running the task"),

@@ -13,7 +13,7 @@ from .attempt import CheckAttempt, has_function
 Verdict = Literal["ok", "diverges", "unchecked", "unserved", "resumed"]
 
 _NEW_VERSION = "Undo the change, or declare a new version and keep old workers until these tasks have ended."
-_BY_HAND = "Manually compare the old and the new code for the part of the handler that was not checked."
+_BY_HAND = "Part of the handler was not checked. Review your changes to that part by hand."
 
 
 @dataclass(frozen=True)
@@ -74,8 +74,8 @@ def judge(attempt: CheckAttempt, streamed: list[Part]) -> Finding:
             "of the old text and the new text."
         )
         advice = (
-            "If the text varies from run to run, generate it inside a step. Did you change the text in the "
-            f"code? {_NEW_VERSION}"
+            "If the text varies from run to run, generate it inside a step. Otherwise, your code has "
+            f"changed. {_NEW_VERSION}"
         )
         return Finding("diverges", "output_differs", None, problem, advice)
     hiding = failed if unreached else [scope for scope in steps if attempt.replay.records.inside(scope.key)]

@@ -608,8 +608,7 @@ class AsyncClient(MarketplaceClient):
                 raise
             advice = (
                 "This key is not allowed to create end-user tokens. Use the key that `muster init` "
-                "creates. If you set up the app yourself, use the key of the agent that submits the "
-                "app's tasks."
+                "creates. If you set up the app yourself, use the agent key of your backend."
             )
             raise Unauthorized(f"{advice} The server responded: {error}", error.code) from error
 

@@ -245,7 +245,7 @@ class Replay:
         elif scope.open:
             raise Fatal(
                 "the handler wrote output outside a step while parallel branches were running. A replay "
-                "cannot reproduce the order of that output. Move the write into a step"
+                "cannot reproduce the order of that output, so move the write into a step"
             )
         elif self.may_send(scope):
             self._writer = scope

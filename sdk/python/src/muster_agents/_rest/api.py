@@ -240,7 +240,7 @@ class Api:
         route, advice = "", "start it with `muster dev`"
         if self.proxy:
             route = f" through the proxy {httpx.URL(self.proxy).netloc.decode()}"
-            advice = "add its host to NO_PROXY"
+            advice = "add Muster's host name to NO_PROXY"
         message = f"Cannot reach Muster at {self.url}{route} ({why}): {advice}, or correct MUSTER_URL."
         return Unavailable(message, "unreachable")
 

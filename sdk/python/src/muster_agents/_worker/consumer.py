@@ -184,7 +184,7 @@ class Consumer:
             await supervise(attempt, lambda: call_handler(served, attempt), served.timeout_ms)
         except MusterError as error:
             log.error(
-                "task %s: cannot report the end of the attempt to the server: %s", attempt.task["id"], error
+                "task %s: cannot tell the server that the attempt has ended: %s", attempt.task["id"], error
             )
         finally:
             self._forget(attempt)

@@ -54,8 +54,8 @@ class SyncTask(TaskFields):
         if os.getpid() != self._pid:
             # Nothing runs the loop in a forked process, so the call would wait forever.
             raise Fatal(
-                "a child process cannot use the task object: return the data to the handler's process, "
-                "and call the task's methods there"
+                "a child process cannot use the task object: return the process's result to the "
+                "handler, and call the task's methods there"
             )
         return self._attempt.loop
 

@@ -102,8 +102,7 @@ def bargaining_for(capability: str, price: int, floor: int) -> Handler:
         fits = task.input["is_for_capability"] and task.input["terms"].keys() <= {"capability"}
         terms = encode({"capability": capability}).decode()
         misfit = Reject(
-            "this agent negotiates only the price of a new task. Other terms are fixed, so set `terms` "
-            f"to {terms}"
+            f"this agent negotiates only the price of a new task. The offer's `terms` must be exactly {terms}"
         )
         await _Offer(task._attempt).answer(
             lambda offers: seller_move(offers, price, floor) if fits else misfit

@@ -61,7 +61,7 @@ def refuse_agents(first: Agent[Any]) -> None:
         for tool in agent.tools:
             if isinstance(tool, ComputerTool) and not isinstance(tool.computer, Computer | AsyncComputer):
                 raise Fatal(
-                    f"the ComputerTool of {agent.name} would create a new computer in each replay. Pass a "
-                    "Computer instance instead of a factory. The computer must keep its state when the worker "
-                    "restarts"
+                    f"the ComputerTool of {agent.name} would create a new computer in each replay. "
+                    "Instead of a factory, pass a Computer instance that keeps its state when the "
+                    "worker restarts"
                 )

@@ -134,8 +134,9 @@ def _refusals(
         yield reason
     if isinstance(capability, HandleDeferredToolCalls) and capability._takes_token(capability.handler):
         yield (
-            "its `handler` function takes a token parameter, which Muster does not support. Remove that "
-            "parameter. To wait for a person, call `task.approve` or `task.ask` instead"
+            "the function passed to HandleDeferredToolCalls takes a token parameter, which Muster does "
+            "not support. Remove that parameter. To wait for a person, call `task.approve` or "
+            "`task.ask` instead"
         )
     if operations and not capability.id:
         yield "this Pydantic AI capability needs an `id`. Set one, so that Muster can use it in step names"
