@@ -254,7 +254,8 @@ async fn operator(
         if is_guessable {
             tracing::warn!(
                 "the operator token has fewer than 20 characters and could be guessed. Choose a longer \
-                 token. Until you do, Muster temporarily blocks an IP address after too many failed logins"
+                 token. Until you do, too many failed logins will temporarily disable the token for your IP \
+                 address"
             );
         }
         return Ok((OperatorToken { hash: secret.hash(), is_guessable }, None));

@@ -135,10 +135,8 @@ impl Line {
             }
         }
         if let Some(taken) = hello.classes.iter().find(|class| hosted.offers.is_of_other_project(class)) {
-            let why = format!(
-                "another project hosts {}. Start this host with `--prefix` to make its class names unique",
-                taken.class
-            );
+            let why =
+                format!("another project hosts {}. Use `--prefix` to make class names unique", taken.class);
             return self.close(CloseCode::ForeignClass, &why);
         }
         let Ok(sizes) = hosted.sizes().await else {

@@ -46,7 +46,7 @@ impl Rules {
                 return Err(Refusal::field(
                     ErrorCode::InvalidPayload,
                     "value",
-                    "must be omitted, because this rule has no `per` field",
+                    "this field selects a tag value, but the rule has no `per` tag. Omit the field",
                 ));
             }
             (per, value) => per.as_ref().zip(value).map(|(per, value)| comparable(per, value).into_owned()),

@@ -73,8 +73,8 @@ impl Schedules {
         let root = self.access.root_of(task).await?;
         let client = self.store().agent(root.client).await?;
         if !worker.shares_owner_with(client.id, client.owner) {
-            let message = "this task cannot create schedules or conversation turns, because it was submitted by an agent \
-             of another owner";
+            let message = "this task cannot create schedules or conversation turns, because another owner's agent \
+             submitted its root task";
             return Err(Refusal::saying(ErrorCode::Forbidden, message));
         }
         let conversation = match root.turn_of() {

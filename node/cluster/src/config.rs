@@ -47,7 +47,7 @@ pub struct ClusterConfig {
     pub redis_url: Option<RedisUrl>,
     /// A PEM file with the CA certificates for Redis over TLS. The default is the system's trust store.
     pub redis_ca: Option<PathBuf>,
-    /// How often the node sends a heartbeat to the other nodes. This must be at most half of `suspect_after_ms`.
+    /// How often the node sends a heartbeat to the other nodes.
     pub heartbeat_ms: u64,
     /// If another node sends nothing for this long, this node marks it as suspect and stops waiting for its replies.
     pub suspect_after_ms: u64,

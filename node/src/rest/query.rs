@@ -67,8 +67,8 @@ fn read_with(uri: &Uri, limits: &Limits, known: &[&str], parse: Parse<'_>) -> Re
         Query::<Vec<(String, String)>>::try_from_uri(uri).map_err(|error| misfit(&error.body_text()))?;
     // No stored text contains NUL, and PostgreSQL rejects it.
     if let Some((name, _)) = sent.iter().find(|(name, value)| name.contains('\0') || value.contains('\0')) {
-        let name = if name.contains('\0') { "the query string" } else { name };
-        let refusal = Refusal::invalid(format!("`{name}` must not contain U+0000"));
+        let (name, quote) = if name.contains('\0') { ("the query string", "") } else { (name.as_str(), "`") };
+        let refusal = Refusal::invalid(format!("{quote}{name}{quote} must not contain U+0000"));
         return Err(Refusal { field: Some(name.to_owned().into()), ..refusal });
     }
     let is_sent = |name: &str| sent.iter().any(|(sent, _)| sent == name);

@@ -319,8 +319,8 @@ impl Conversation {
             }
             IfBusy::Wait if turn.cannot_be_resent && instructions >= OPEN_INSTRUCTIONS_MAX => {
                 let message = format!(
-                    "a conversation can have at most {OPEN_INSTRUCTIONS_MAX} open turns that use the \
-                     `instruction` field. Try again after a turn has ended"
+                    "this conversation has too many unfinished instructions (the limit is \
+                     {OPEN_INSTRUCTIONS_MAX}). Try again after one has finished"
                 );
                 Err(Refusal::saying(ErrorCode::LimitReached, message))
             }

@@ -237,8 +237,8 @@ impl Rule {
             )),
             (METERS_MAX.., ..) => Err(invalid(
                 "use",
-                "the rule has too many meters (measured quantities, such as cost). Remove some meters \
-                 from the `use` or `exceptions` field",
+                "the rule has too many meters. Remove some meters from the rule's `use` or `exceptions` \
+                 field",
             )),
             (_, Some(ms), None) if EVERY_MS.contains(&ms) => Ok(()),
             (_, None, Some(_)) => Ok(()),

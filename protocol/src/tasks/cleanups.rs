@@ -224,7 +224,7 @@ pub fn check_none_submitted(cleanups: &[CleanupView]) -> Result<(), Refusal> {
     let Some(cleanup) = cleanups.iter().find(|cleanup| cleanup.task_id.is_some()) else { return Ok(()) };
     let message = format!(
         "is required for this retry, because the cleanup '{}' may have undone some of the original task's \
-         steps. Set the retry's `from` field to the first step to run again",
+         steps. Set the retry's `from` field to the earliest step that must run again",
         cleanup.capability
     );
     Err(misfit("from", message))

@@ -145,8 +145,8 @@ pub(crate) fn as_scheduled_input(input: Value, is_typed: bool, has_options: bool
         return Ok(Value::String(input.to_string()));
     }
     if has_options && !input.is_string() && !is_text(&input) {
-        let message = "a schedule in a conversation accepts `options` only if the input is a string. Pass a string, or \
-         call without_conversation() instead";
+        let message = "this schedule sends its input to a conversation, so `options` requires a string input. Pass a \
+         string, or call without_conversation() instead";
         return Err(Error::coded("invalid_payload", message));
     }
     Ok(input)

@@ -175,8 +175,8 @@ impl Flat<'_> {
             Ok((
                 *number,
                 page.ok_or(
-                    "the host sent an invalid database page. A page must be 4096 bytes encoded as \
-                        Base64. The page number must be less than the frame's `size` field",
+                    "a database page must be 4096 bytes encoded as Base64, and its number must be less than \
+                     the frame's `size`",
                 )?,
             ))
         };

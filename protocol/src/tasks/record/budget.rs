@@ -109,7 +109,7 @@ impl Budget {
             Err(invalid(
                 "budget",
                 &format!(
-                    "must also include a limit for `{meter}`, because the parent task's budget limits that \
+                    "must also include a limit for `{meter}`, because the inherited budget limits that \
                      meter"
                 ),
             ))

@@ -145,8 +145,8 @@ fn warn_if_withdrawn(attempt: &Attempt, capability: &str, id: &str) -> Result {
     if is_withdrawn && scope != ROOT {
         (attempt.log)(&format!(
             "task {}: the cleanup '{capability}' will not run, because this step already cancelled it with \
-             withdraw(). Calling defer() again does not restore it. Move the defer() and withdraw() calls \
-             out of the step.",
+             withdraw(). The step is now running again, but defer() cannot restore a cancelled cleanup. \
+             Move the defer() and withdraw() calls out of the step.",
             attempt.id()
         ));
     }

@@ -37,8 +37,8 @@ export function checkedSummary(given: SummaryOptions | true, hasMemory: boolean)
   // Without a memory, each turn would pay for a summary of the whole conversation.
   if (!hasMemory)
     throw new Fatal(
-      '`summary` requires the `memory` option, such as `memory: "chat"`. Also, run() must be called ' +
-        "outside a step",
+      "`summary` requires the `memory` option if you pass `prompt` or `messages`. Summaries do not work " +
+        "with `memory: null`, or inside a step",
     );
   const options = given === true ? {} : given;
   warnOfUnknown("a summary", options, ["afterTurns", "keepTurns", "model", "prompt"]);

@@ -47,8 +47,8 @@ export function asScheduledInput(input: unknown, isTyped: boolean, hasOptions: b
   if (isTyped && isDocument && (hasOptions || isMessage(sent) || isText(sent))) return JSON.stringify(input);
   if (hasOptions && typeof input !== "string" && !isText(sent)) {
     const message =
-      "a schedule in a conversation accepts `options` only if the input is a string. Pass a string, or " +
-      "set `conversation: null` instead";
+      "this schedule sends its input to a conversation, so `options` requires a string input. Pass a " +
+      "string, or set `conversation: null` instead";
     throw new InvalidRequest(message, "invalid_payload");
   }
   return input;

@@ -64,8 +64,8 @@ function warnIfWithdrawn(attempt: Attempt, capability: string, id: string): void
   if (parent && attempt.replay.records.get(`${key}/step:withdraw ${capability}@${id}#1`))
     warn(
       `task ${attempt.task.id}: the cleanup '${capability}' will not run, because this step already ` +
-        "cancelled it with withdraw(). Calling defer() again does not restore it. Move the defer() and " +
-        "withdraw() calls out of the step.",
+        "cancelled it with withdraw(). The step is now running again, but defer() cannot restore a " +
+        "cancelled cleanup. Move the defer() and withdraw() calls out of the step.",
     );
 }
 

@@ -38,7 +38,7 @@ def refusal_of(error: MusterError, records: list[Record]) -> MusterError:
         return error
     hint = (
         (
-            "The server setting `limits.step_result_bytes_max` is the maximum size of a step result. Store "
+            " The server setting `limits.step_result_bytes_max` is the maximum size of a step result. Store "
             "large data as a file."
         )
         if error.code == "payload_too_large"

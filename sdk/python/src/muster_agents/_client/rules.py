@@ -16,7 +16,7 @@ class RuleLimits(TypedDict, total=False):
     running: int
     """The maximum number of tasks that can run at the same time. Set it to 0 to pause the matching tasks."""
     open: int
-    """The maximum number of unfinished tasks, whether they are queued, running or parked.
+    """The maximum number of unfinished tasks, whether they are queued, running or parked. Child tasks do not count.
 
     Further submissions are rejected with `open_limit_reached`.
     """

@@ -26,8 +26,8 @@ def as_scheduled_input(input: Any, *, is_typed: bool, has_options: bool) -> Any:
         return json.dumps(input, ensure_ascii=False)
     if has_options and not (isinstance(input, str) or _is_text(input)):
         message = (
-            "a schedule in a conversation accepts `options` only if the input is a string. Pass a "
-            "string, or remove `options`"
+            "this schedule sends its input to a conversation, so `options` requires a string input. "
+            "Pass a string, or remove `options`"
         )
         raise InvalidRequest(message, "invalid_payload")
     return input

@@ -121,8 +121,8 @@ export function reportMissing(config: Config): void {
   for (const [name, { renamed_to: to }] of Object.entries(config.exports ?? {}))
     if (to)
       warn(
-        `the class ${name} was renamed to ${to}: keep ${name} in "exports" in the configuration. Muster ` +
-          "needs the old name to find the existing data",
+        `the class ${name} was renamed to ${to}: keep ${name} in "exports" of your Wrangler ` +
+          "configuration, next to the new name. Muster needs the old name to find the existing data",
       );
   if (config.triggers?.crons?.length)
     warn("triggers.crons do not run on Muster: use an agent's schedule() or a Durable Object alarm");
