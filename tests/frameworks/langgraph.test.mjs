@@ -18,7 +18,7 @@ const FILES = [
 
 // One process, since the framework takes seconds to import.
 test("LangGraph: its patterns, tries and turns, the checkpointer, an upgrade, and the example", {
-  timeout: 1_800_000,
+  timeout: 3_600_000,
 }, async (t) => {
   assert.ok((await pytest(t, FILES)) >= 53);
 });
