@@ -11,13 +11,14 @@ import { sized } from "../harness/size.mjs";
 import { NAMES, onThreeNodes, served } from "./lib/three-nodes.mjs";
 
 /** The short run has a quarter of the default limits of a message and of a link between nodes. */
-const { set, largestBytes, mediumBytes } = sized(
+const { set, largestBytes, mediumBytes, senderCount } = sized(
   {
     set: ["limits.hosted_message_bytes_max=4MiB", "limits.cluster_outbox_bytes_max=16MiB"],
     largestBytes: 4e6,
     mediumBytes: 250_000,
+    senderCount: 12,
   },
-  { set: [], largestBytes: 16e6, mediumBytes: 1_000_000 },
+  { set: [], largestBytes: 16e6, mediumBytes: 500_000, senderCount: 24 },
 );
 
 describe("hosted agents on a cluster", () => {
@@ -73,7 +74,9 @@ describe("hosted agents on a cluster", () => {
 
   test("more than a link between nodes holds goes over it at once, and nobody is closed", async () => {
     const hosting = await host(third);
-    const senders = await Promise.all(range(12).map(() => rawClient(`${edge.ws}/agents/room/${room()}`)));
+    // Together the senders exceed the link's limit. Each stays below `limits.hosted_queue_bytes_max`, because the
+    // node would otherwise stop reading its socket before "last" arrives.
+    const senders = await Promise.all(range(senderCount).map(() => rawClient(`${edge.ws}/agents/room/${room()}`)));
     world.open.unshift(() => senders.forEach((one) => one.terminate()));
     await until("all are greeted", () => senders.every(({ isGreeted }) => isGreeted));
     for (const one of senders) {
