@@ -15,8 +15,8 @@ T = TypeVar("T")
 StopReason = Literal["parked", "cancelled", "timed_out", "deadline", "shutdown", "lost"]
 """The reason why a handler is being interrupted.
 
-The value "lost" means that the task was taken from this worker for any other reason. For example, the worker's claim
-expired.
+The value "lost" means that the task was taken from this worker, for example because the worker's claim expired. It is
+used only if no more specific reason, such as "cancelled", applies.
 """
 
 # How long an interrupted handler keeps its slot and its process for its `finally` blocks.

@@ -48,7 +48,7 @@ class AsyncTaskHandle(Generic[Output]):
         self.existed = existed
         """True if a task with the same idempotency `key` already existed.
 
-        If the value is true, Muster created no new task, and the handle refers to the existing task.
+        If `existed` is true, Muster created no new task, and the handle refers to the existing task.
         """
         self._api = api
         self._path = path_of("tasks", id)
@@ -166,8 +166,7 @@ class AsyncTaskHandle(Generic[Output]):
     async def send(self, text: str) -> None:
         """Sends a steering message, which is additional user input for a running task.
 
-        If the handler is waiting in `task.ask`, Muster instead uses the text as the answer to the first unanswered
-        question.
+        If you call `send` while the handler is waiting in `task.ask`, your text answers the first unanswered question.
         """
         body = {"content": text, "idempotency_key": uuid.uuid4().hex}
         await self._api.request("POST", f"{self._path}/messages", body)
@@ -215,7 +214,7 @@ class AsyncTaskHandle(Generic[Output]):
     async def steps(self) -> list[Object]:
         """Returns the steps, questions, child task calls and sleeps that the task has recorded so far.
 
-        The list does not include the results of these operations.
+        `steps()` does not return the recorded results, such as a step's return value.
         """
         return await self._api.items(f"{self._path}/steps")
 
@@ -419,8 +418,8 @@ class AsyncClient(MarketplaceClient):
     ) -> StoredFile:
         """Uploads bytes, a string, a `Path` or a stream as a file.
 
-        Pass the result in the `files` option or in the input of a task. The file expires after one day if no task
-        uses it.
+        Pass the object that `upload` returns in the `files` option or in the input of a task. The file expires after
+        one day if no task uses it.
         """
         return await Transfers(self._api).upload(data, name, media_type)
 
@@ -456,7 +455,8 @@ class AsyncClient(MarketplaceClient):
     async def questions(self, **filter: Unpack[QuestionFilter]) -> list[OpenQuestion]:
         """Returns the questions that are waiting for an answer from your staff.
 
-        These are the questions that handlers ask with `to="owner"`. End users cannot answer them.
+        A handler asks your staff by calling `task.ask(prompt, to="owner")`, for example. End users cannot answer such a
+        question.
 
         The list includes questions from this client's tasks and from their descendants. The questions of the newest
         task come first.
@@ -476,7 +476,7 @@ class AsyncClient(MarketplaceClient):
     ) -> BulkResult:
         """Retries, cancels or answers every task of this client that matches the filter.
 
-        The call is safe to repeat.
+        It is safe to call `bulk` again with the same arguments.
 
         For the "answer" action, `question` is the id of the question and `value` is the answer. Set `dry_run` to
         count the matching tasks without changing them. `on_progress` is called after every 100 tasks.
@@ -563,8 +563,8 @@ class AsyncClient(MarketplaceClient):
     async def run_schedule(self, name: str, *, user: str | None = None) -> Object:
         """Runs a schedule immediately, even if it is paused.
 
-        The result contains the `outcome` of the run. It also contains the new `task_id`, or the `reason` why no task
-        was created.
+        `run_schedule` returns a dict with an `outcome` field. If the schedule created a task, the `task_id` field
+        contains the task's id. Otherwise, the `reason` field explains why no task was created.
         """
         path, body = f"{path_of('schedules', name)}/run", {"idempotency_key": uuid.uuid4().hex}
         return dict(await self._api.request("POST", path, body, external_client=user))

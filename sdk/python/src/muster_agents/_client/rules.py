@@ -18,7 +18,7 @@ class RuleLimits(TypedDict, total=False):
     open: int
     """The maximum number of unfinished tasks, whether they are queued, running or parked. Child tasks do not count.
 
-    Further submissions are rejected with `open_limit_reached`.
+    When the `open` limit is reached, Muster rejects new tasks with the error `open_limit_reached`.
     """
     use: Amounts
     """The maximum usage in each period, as in `{"tokens": 100000}`.
@@ -33,7 +33,8 @@ class Rule(RuleLimits, total=False):
     match: Tags
     """The rule applies only to tasks that have these tags.
 
-    You can also match on `capability`, `user` and `conversation`.
+    Besides tag names, `match` accepts the keys `capability`, `user` and `conversation`, as in
+    `match={"capability": "support"}`.
     """
     per: str
     """The name of a tag, such as `org`. The limits apply separately to each value of this tag."""
@@ -45,10 +46,10 @@ class Rule(RuleLimits, total=False):
     time_zone: str | tzinfo
     """The time zone that determines when a day or month starts, such as `Europe/Berlin`."""
     then: Literal["wait", "fail", "ask"]
-    """Specifies what tasks do when the rule's usage limit (`use`) is reached: wait, fail or ask for approval.
+    """Specifies whether tasks wait, fail or ask for approval when they reach the limit in the rule's `use` option.
 
-    Setting the `then` option makes the usage limit a budget, such as 1,000 tokens for each day. If you omit the option,
-    the usage limit is a rate limit, which only delays tasks.
+    A rule that has the `then` option is a budget: once the allowed amount is spent, no new step starts. A rule without
+    that option is a rate limit, which only slows tasks down.
     """
     fair: bool
     """If true, Muster shares workers fairly between groups of tasks. Tasks are grouped by the tag in `per`.

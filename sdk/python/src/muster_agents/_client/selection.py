@@ -39,8 +39,8 @@ class _QuestionDetails(TypedDict, total=False):
     extra: Object
     """Additional fields, including protocol-specific fields.
 
-    A request for more budget contains `{"budget": {"total": ..., "more": ...}}`. `total` is the current budget, and
-    `more` is the requested increase. Both have the form `{"cost": "2.00"}`.
+    If the question asks for a higher budget, `extra` contains `{"budget": {"total": ..., "more": ...}}`. `total` is the
+    current budget, and `more` is the requested increase. Both have the form `{"cost": "2.00"}`.
     """
 
 
@@ -56,7 +56,7 @@ class OpenQuestion(_QuestionDetails):
     task_id: str
     """The id of the task that asked the question.
 
-    The fields `capability`, `external_client`, `tags` and `created_at` are copied from that task.
+    The fields `capability`, `external_client`, `tags` and `created_at` describe the task that asked the question.
     """
     capability: str
     external_client: str | None

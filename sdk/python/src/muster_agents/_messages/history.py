@@ -47,7 +47,7 @@ class History(list[Object]):
     def anthropic(self) -> list[Any]:
         """Returns the history as `messages` for Anthropic's API.
 
-        The list contains no system messages, because Anthropic does not accept the `system` role in `messages`.
+        `anthropic()` omits system messages, because Anthropic does not accept the `system` role in `messages`.
         """
         exchanges = [it for it in self.exchanges(File.suits_anthropic) if it.role in ("user", "assistant")]
         if exchanges and exchanges[-1].role == "assistant" and not exchanges[-1].calls:

@@ -19,7 +19,7 @@ from .steps import Step
 CleanupCondition = Literal["always", "unsuccessful"]
 """Specifies when a cleanup task runs.
 
-With `unsuccessful`, the cleanup runs only if the original task fails or is cancelled.
+With `when="unsuccessful"`, the cleanup runs only if the task that registered it fails or is cancelled.
 """
 
 

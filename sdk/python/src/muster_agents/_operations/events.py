@@ -45,7 +45,7 @@ class Event:
     query = ""
     """The raw query string of the callback request, without the `?`.
 
-    It is empty if the request had no query string.
+    `query` is empty if the request had no query string.
     """
 
 

@@ -46,15 +46,15 @@ class Step:
     formerly: str | None = None
     """The previous name of a renamed step. A replay reuses a result that was recorded under that name."""
     retries: int | None = None
-    """The number of times to retry the step before its error is passed to the handler.
+    """The number of times to run a failed step again before `task.step` raises the step's error.
 
-    If the handler does not catch that error, the task fails. Muster lists the task among the dead letters, which are
-    failed tasks that you can inspect and retry.
+    If a step uses up its `retries` and the handler does not catch the step's error, the task fails. Muster lists the
+    task among the dead letters, which are failed tasks that you can inspect and retry.
     """
     backoff: Duration = 1
-    """The delay before the first retry.
+    """The delay before a failed step runs for the second time.
 
-    The delay doubles with each retry, up to ten minutes. The default is one second.
+    The default `backoff` is one second. The delay doubles each time the step fails again, up to ten minutes.
     """
     timeout: Duration | None = None
     """The time limit for each try of the step. A try that takes longer is cancelled and fails with `TimedOut`."""

@@ -61,7 +61,10 @@ class Restarted(MusterError):
 
 
 class Fatal(Exception):
-    """Raise this error in a handler to fail the task without retrying. End users see only the `user_message`."""
+    """Raise this error in a handler to fail the task immediately, even if it has tries left.
+
+    End users do not see the error's message. To show them an explanation, pass `user_message`.
+    """
 
     user_message: str | None = None
 
@@ -71,7 +74,10 @@ class Fatal(Exception):
 
 
 class Retry(Exception):
-    """Raise this error in a handler or step to fail the current try. `after` sets the delay before the next try."""
+    """Raise this error to make the current handler or step run again. This uses up a try.
+
+    The `after` argument of `Retry` sets the delay before the next try.
+    """
 
     def __init__(self, after: Duration = 0, message: str = "the handler asked for a retry") -> None:
         super().__init__(message)
@@ -99,7 +105,7 @@ class ReplayDiverged(Fatal):
 class NoDeal(Fatal):
     """A negotiation ended without an agreement within the price limit.
 
-    If the handler does not catch this error, the task fails without retrying.
+    If the handler does not catch `NoDeal`, the task fails immediately, even if it has tries left.
     """
 
 

@@ -30,7 +30,8 @@ class DiscoveredAgent(AgentSummary):
     capability: str
     """The capability that you searched for.
 
-    If you pass this search result to `submit`, `call` or `negotiate`, the method uses this capability by default.
+    If you pass a discovered agent to `submit`, `call` or `negotiate`, you can omit the `capability` option. It defaults
+    to the capability that you searched for.
     """
 
 
@@ -90,7 +91,7 @@ class Balance(TypedDict):
     escrow: str
     """The amount that is reserved in escrow.
 
-    This is the money set aside to pay for unfinished tasks that the agent submitted. It also includes deposits in
+    Escrow is the money set aside to pay for unfinished tasks that the agent submitted. It also includes deposits in
     payment channels, which agents use to make many small payments.
     """
     total: str

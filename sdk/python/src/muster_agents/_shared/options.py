@@ -38,7 +38,7 @@ class _Common(TypedDict, total=False):
     deadline_ms: int | None
     """The task fails if it has not ended this many milliseconds after its creation.
 
-    The default is 7 days plus `delay_ms`.
+    The default deadline is 7 days plus `delay_ms`.
     """
     delay_ms: int | None
     """The delay before the task can start, in milliseconds. The maximum is 30 days."""
@@ -57,9 +57,7 @@ class _Common(TypedDict, total=False):
     lease_ms: int | None
     """The inactivity timeout for workers that use the REST API, in milliseconds.
 
-    If the worker sends no request for this long, its claim on the task expires.
-
-    The default is one minute.
+    If the worker sends no request for `lease_ms`, its claim on the task expires. The default timeout is one minute.
     """
     max_price: str | float | None
     """In the marketplace: the highest price that the client accepts.
@@ -89,9 +87,8 @@ class _Common(TypedDict, total=False):
     quiet_ms: int | None
     """The inactivity timeout for workers that use a WebSocket, in milliseconds.
 
-    If the worker sends nothing about the task for this long, its claim on the task expires.
-
-    The default is 10 minutes.
+    If the worker sends nothing about the task for `quiet_ms`, its claim on the task expires. The default timeout is 10
+    minutes.
     """
     review_ms: int | None
     """In the marketplace: the time that the client has to review the result before the provider is paid, in
@@ -100,12 +97,12 @@ class _Common(TypedDict, total=False):
     tags: Tags | None
     """Key-value labels for filters and rules. Child tasks and retries inherit the tags."""
     tries_max: int | None
-    """The total number of tries that the task has.
+    """The number of failed attempts after which the task itself fails.
 
     A try is used up when the handler fails or the worker is lost. With `tries_max=5`, the task fails after five failed
     tries in total.
 
-    If you omit `tries_max`, the limit is three failed tries, and the count resets to zero whenever a step completes.
+    If you omit `tries_max`, the task has three tries. Each time a step completes, the task gets all three tries back.
     """
     user_budget_max: Amounts | None
     """The highest total budget that the end user can approve, as in `{"cost": "2.00"}`.
@@ -130,7 +127,7 @@ class TaskOptions(_WithFiles, total=False):
     stream: bool | None
     """Copies the child task's output to the parent task's stream as the child writes it.
 
-    Only `task.call` accepts this option.
+    Only `task.call` accepts the `stream` option.
     """
     up_to: Amount | None
     """In the marketplace: the maximum total that the provider can `charge`.
@@ -186,7 +183,7 @@ class ScheduleOptions(_Common, total=False):
     after: Duration | None
     """Runs once after this delay. Calling `schedule` again with the same name restarts the delay."""
     latest: Duration | None
-    """The maximum total delay for a schedule that uses the `after` option.
+    """Limits how long repeated calls to `schedule` can postpone a run. Use it with the `after` option.
 
     Each call to `schedule` restarts the `after` delay, so frequent calls could postpone the run forever. With
     `latest="5m"`, the run becomes due at most five minutes after the first call.
@@ -206,12 +203,13 @@ class ScheduleOptions(_Common, total=False):
     spread: Duration | None
     """Delays each run by up to this duration, so that many schedules do not start at once.
 
-    Muster computes the delay from the schedule's name, so all runs of one schedule have the same delay.
+    Muster computes the `spread` delay from the schedule's name, so all runs of one schedule have the same delay.
     """
     every_ms: int | None
     """The same as `every`, in milliseconds.
 
-    Likewise, `after_ms`, `latest_ms`, `late_ms` and `spread_ms` are the millisecond forms of other options.
+    The options `after`, `latest`, `late` and `spread` also have millisecond forms: `after_ms`, `latest_ms`, `late_ms`
+    and `spread_ms`.
     """
     after_ms: int | None
     latest_ms: int | None

@@ -12,13 +12,13 @@ class _Common(TypedDict, total=False):
     done: bool | None
     """A part can be streamed in several fragments. This field is true on the last fragment.
 
-    After a fragment with `done=True`, the next fragment starts a new part.
+    For example, if you write text with `done=True` and then write more text, readers see two separate text parts.
     """
     parent: str | None
-    """Present if this output comes from delegated work, such as a nested AI agent.
+    """If this part comes from delegated work, `parent` is the `id` of the `task` part that describes that work.
 
-    For example, a part `{"type": "task", "id": "research"}` announces a nested agent. The parts that this agent writes
-    then have `"parent": "research"`.
+    For example, your handler writes `{"type": "task", "id": "research"}` when it delegates work to an AI agent. Each
+    part of that AI agent's output then has `"parent": "research"`.
     """
     extra: Object | None
     """Additional fields for a specific protocol, such as the AI SDK protocol."""
@@ -138,7 +138,7 @@ class MessagePart(_Common):
 
 
 class RawPart(_WithOptionalId):
-    """An event in the format of one specific protocol, such as AG-UI."""
+    """A stream part whose `event` field contains data for clients of one specific protocol, such as AG-UI."""
 
     type: Literal["raw"]
     protocol: str
@@ -146,13 +146,13 @@ class RawPart(_WithOptionalId):
 
 
 class StepPart(_WithOptionalId):
-    """Marks a checkpoint from which any worker can continue the task. `task.step` writes this part."""
+    """Marks a point in the stream from which another worker can continue the task. `task.step` writes this part."""
 
     type: Literal["step"]
 
 
 class WaitPart(_WithOptionalId):
-    """Lists the questions that the task is now waiting on. Only the server writes this part."""
+    """Lists the questions that the task needs answers to. Only the server writes this part."""
 
     type: Literal["wait"]
     questions: list[Object]
@@ -182,7 +182,7 @@ class _RestartOptions(_WithOptionalId, total=False):
     restored: bool
     """True if the server was restored from a backup.
 
-    Discard all parts received so far, because the server sends the stream again.
+    If `restored` is true, discard all parts received so far, because the server sends the stream again.
     """
 
 
@@ -225,5 +225,5 @@ class FieldOfAKnownPart:
 UntypedPart = Mapping[str, FieldOfAKnownPart]
 """A helper for type checkers, which lets `task.part` accept a variable of type `dict[str, Any]`.
 
-If you write the dict directly in the call, your type checker still requires a valid `WorkerPart`.
+If you pass a dict literal to `task.part`, your type checker verifies that the literal is a valid `WorkerPart`.
 """

@@ -98,7 +98,7 @@ class SyncTask(TaskFields):
         """The function normally runs in the same thread as your synchronous handler. It can therefore use thread-bound
         objects, such as database connections.
 
-        The exception is a step with a timeout. Such a step runs in a separate thread, so that the handler can continue
+        A step that has a timeout runs in a separate thread, so that the handler can continue
         when the timeout expires.
         """
         if isinstance(name, Step) and name.timeout is not None:
@@ -260,7 +260,7 @@ class SyncTask(TaskFields):
         return block_on(self._loop, self._task.delete_schedule(name))
 
     def race(self, id: str | None = None, /, **branches: Callable[[], Any]) -> Winner:
-        """Each branch runs in a separate thread."""
+        """Each function that you pass to `race` runs in a separate thread."""
         return block_on(self._loop, self._task.race(id, **branches))
 
     def sleep(self, duration: Duration) -> None:

@@ -104,7 +104,7 @@ class Task(TaskFields):
     async def file(
         self, data: FileData, name: str | None = None, media_type: str | None = None
     ) -> StoredFile:
-        """Uploads bytes, a string, a `Path` or a stream, and attaches the file to the answer.
+        """Uploads bytes, a string, a `Path` or a stream, and writes a `file` part to the task's output stream.
 
         A replay returns the file that was already uploaded.
         """
@@ -113,7 +113,7 @@ class Task(TaskFields):
     async def upload(
         self, data: FileData, name: str | None = None, media_type: str | None = None
     ) -> StoredFile:
-        """Uploads a file in the same way as `file`, but does not attach it to the answer."""
+        """Uploads a file. Unlike `task.file`, this method does not show the file in the task's output stream."""
         return await upload(self._attempt, data, name, media_type, is_shown=False)
 
     async def read(self, file: FileLike) -> bytes:
@@ -147,7 +147,7 @@ class Task(TaskFields):
     def keep(self, state: Any, name: str = "") -> None:
         """Saves a JSON value that later turns can read with `state`.
 
-        The value is stored only if this turn completes.
+        Muster stores the value that you pass to `keep` only if the current turn completes successfully.
         """
         states.keep_state(self._attempt, state, name)
 
@@ -164,8 +164,8 @@ class Task(TaskFields):
     async def step(self, name: str | Step, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Runs a function as a durable step, and records its result.
 
-        A replay returns the recorded result instead of calling the function again. You can pass a synchronous function
-        without blocking the event loop, because the function runs outside the loop's thread.
+        A replay returns the recorded result instead of calling the function again. A synchronous step function does not
+        block the worker's event loop.
 
         ```python
         import uuid
@@ -182,7 +182,7 @@ class Task(TaskFields):
     async def idempotency_key(self) -> str:
         """Returns an idempotency key for the current step, which you can pass to a payment API, for example.
 
-        The key is the same in every attempt and retry. Call this method inside a step.
+        Call `idempotency_key` inside a step. The step gets the same key in every attempt and retry.
         """
         return await idempotency_key(self._attempt)
 
@@ -207,7 +207,7 @@ class Task(TaskFields):
     def blocking(self) -> SyncTask:
         """A synchronous interface to this task.
 
-        Use it in step functions that are defined with a plain `def` and so cannot use `await`.
+        Use `task.blocking()` in step functions that are defined with a plain `def` and so cannot use `await`.
         """
         from .sync_task import SyncTask
 
@@ -225,8 +225,9 @@ class Task(TaskFields):
     ) -> bool:
         """Asks a person for approval, and returns True if the person approves.
 
-        Clients display an approval as a request to allow a tool call. This method therefore writes a `tool_call` part
-        to the task's stream. To ask about a tool call that you have already written, pass `call=tool_call_id`.
+        Clients display an approval as a request to allow a tool call. `approve` therefore writes a `tool_call` part to
+        the task's stream. If your handler has already written the `tool_call` part that needs approval, pass that
+        part's id as the `call` argument.
 
         The question expires after `timeout`, which is 7 days by default. The method then returns `default`. If you
         did not pass `default`, the task fails.
@@ -359,7 +360,7 @@ class Task(TaskFields):
     ) -> str:
         """Starts a child task in the background, and returns its id without waiting for the result.
 
-        The child keeps running after this task completes.
+        A child that you create with `task.start` keeps running after its parent completes.
         """
         return await background.start(self._attempt, target, input, id, options)
 
@@ -394,7 +395,7 @@ class Task(TaskFields):
     ) -> None:
         """Starts a conversation turn with a message that is hidden from the end user.
 
-        The `instruction` argument is that message, such as "Tell the user that the report is ready". The end user
+        The `instruction` argument is the hidden message, such as "Tell the user that the report is ready". The end user
         sees only the answer.
 
         By default, the turn is added to this task's conversation. If this task is a child, the turn is added to the
@@ -440,10 +441,10 @@ class Task(TaskFields):
     ) -> Winner:
         """Runs several named operations concurrently, and returns the name and result of the first to finish.
 
-        Each operation is called a branch. For example, one branch can wait for an approval while another branch
-        sleeps for an hour.
+        Pass each operation to `race` as a keyword argument. For example, one operation can wait for an approval while
+        another sleeps for an hour.
 
-        When the first branch finishes, Muster cancels any questions, child tasks and sleeps that the other branches
+        When one operation wins the race, Muster cancels any questions, child tasks and sleeps that the other operations
         are waiting for.
         """
         try:
@@ -533,7 +534,7 @@ class Task(TaskFields):
     async def publish(self, channel: str, data: Any) -> None:
         """Publishes data to a realtime channel.
 
-        Each channel belongs to an app. Before you publish, give the worker's agent access to that app with the
+        Each realtime channel belongs to an app. Before you publish, give the worker's agent access to that app with the
         command `muster app bind`.
 
         If the worker crashes during this call, the next worker may publish the data again. A channel that stores its
@@ -582,7 +583,7 @@ class Task(TaskFields):
         The amount must be the same in every replay. If it depends on something that changes, such as an exchange rate,
         compute the amount inside `task.step`.
 
-        If the client and the worker are the same agent, no money is transferred.
+        If the same agent both submitted and runs the task, `charge` transfers no money.
 
         ```python
         @worker.task("count-words")

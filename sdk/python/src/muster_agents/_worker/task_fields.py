@@ -28,14 +28,14 @@ class TaskFields:
         self.attempt: int = attempt.number
         """The number of the current attempt, starting at 1.
 
-        The number also increases when the task resumes after being parked.
+        The attempt number also increases when the task resumes after being parked.
         """
         self.user: str | None = attempt.task["external_client"]
         """The id of the end user that the task belongs to."""
         self.claims: Object = attempt.task.get("claims") or {}
         """The custom values (`claims`) that your backend put in the end user's token.
 
-        The end user cannot forge these values, so you can use them for authorization.
+        The end user cannot forge the values in `task.claims`, so you can use them for authorization.
         """
         self.metadata: Any = {} if attempt.task.get("metadata") is None else attempt.task["metadata"]
         """The custom metadata that the client attached to the task."""
@@ -46,7 +46,7 @@ class TaskFields:
         self.is_instruction: bool = attempt.task.get("is_instruction", False)
         """True if this turn's message is hidden from the end user.
 
-        Your code sends hidden messages with `Conversation.instruct`, `task.post` or a schedule.
+        The end user does not see messages that come from `Conversation.instruct`, `task.post` or a schedule.
         """
         by = attempt.task.get("schedule")
         self.scheduled_by: ScheduledBy | None = ScheduledBy(by["name"], time_of(by["due_at"])) if by else None
@@ -58,27 +58,28 @@ class TaskFields:
         self.up_to: str | None = attempt.task.get("up_to")
         """The maximum total that the handler can charge with `task.charge`, as a decimal string.
 
-        In a retry, the maximum is reduced by the amount already charged. For example, if the limit was 5 and the failed
+        In a retry, `up_to` is reduced by the amount already charged. For example, if `up_to` was 5 and the failed
         task charged 2, the retry can charge 3.
         """
         trigger = attempt.task.get("trigger", {})
         self.sender: str | None = trigger.get("from_agent_id")
         """The id of the agent that sent the message, made the offer or opened the vote.
 
-        This field is set only in handlers that you register with `Worker.on`.
+        `task.sender` is set only in handlers that you register with `Worker.on`.
         """
         self.message_id: str | None = trigger.get("message_id")
         """The id of the message that this task handles. It is set only in message handlers."""
         self.moved: bool = attempt.has_moved
         """True if a different worker ran the previous attempt or the previous conversation turn.
 
-        Local files from that earlier run may then be missing. Workers with the same `name` count as one worker.
+        If `task.moved` is true, files that the previous worker saved to its disk may be missing. Muster treats workers
+        with the same `name` as one worker.
         """
         self.outcome: TaskOutcome | None = outcome_of(attempt)
         """In a cleanup handler, this is the outcome of the task that called `defer`.
 
-        For example, task A registers cleanup B with `defer`. In B, this field contains A's status and its result or
-        error.
+        For example, a booking task registers a cleanup with `task.defer`. In the cleanup's handler, `task.outcome`
+        contains the booking task's status and its result or error.
         """
 
     @functools.cached_property
@@ -93,7 +94,8 @@ class TaskFields:
     def cancelled(self) -> bool:
         """True if this run of the handler has been stopped.
 
-        Check this flag regularly in long-running threads, because Python cannot interrupt a thread.
+        Python cannot interrupt a thread. A long-running thread should therefore check `task.cancelled` regularly, and
+        return if it is true.
         """
         return self._attempt.has_ended
 
@@ -101,7 +103,7 @@ class TaskFields:
     def stop_reason(self) -> StopReason | None:
         """The reason why the handler is being interrupted, or None if it is not.
 
-        You can read this value in the handler's `finally` blocks.
+        You can read `task.stop_reason` in the handler's `finally` blocks.
         """
         return self._attempt.stop.reason
 

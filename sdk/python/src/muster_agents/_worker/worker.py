@@ -196,7 +196,8 @@ class Worker:
         and a conversation's next turn also goes to that worker. If that worker is busy, the task waits up to 30 seconds
         for it. After that time, any worker can claim the task. To change the waiting time, set `sticky` to a duration.
 
-        Muster recognises a worker by its `name`. `task.moved` is true if the task runs on a different worker.
+        For the `sticky` option, workers with the same `name` count as one worker. If a worker with a different name
+        takes over, `task.moved` is true.
 
         ```python
         @worker.task("shout", slots=5)
@@ -256,9 +257,9 @@ class Worker:
         to reject, or an amount to make a counter-offer. `task.input` contains the `amount` and `terms` that the buyer
         offers.
 
-        Once both sides have made an offer, the price is the average of their latest offers. For example, the buyer
-        offers 2 and you counter with 4. If the buyer accepts, the price is 3. Before you accept an offer, read
-        `task.input["price"]` to see what the buyer would pay.
+        After a counter-offer, accepting means splitting the difference between the two sides' latest offers. For
+        example, the buyer offers 2 and you counter with 4. If the buyer accepts, the price is 3, not 4. Before you
+        accept an offer, read `task.input["price"]` to see what the buyer would pay.
 
         ```python
         @worker.on("note")
@@ -318,7 +319,7 @@ class Worker:
     async def serve(self) -> None:
         """Runs the worker until `stop` is called.
 
-        If you cancel this coroutine, the worker immediately returns its tasks to the queue.
+        If you cancel the `serve` coroutine, the worker immediately returns its tasks to the queue.
         """
         await self._serve(lambda _: None)
 

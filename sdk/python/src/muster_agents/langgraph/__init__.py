@@ -47,13 +47,13 @@ async def run(
     """Runs a graph durably, and returns the same value as `graph.ainvoke`.
 
     By default, the graph's input is `{"messages": [...]}`, with the conversation messages that the graph has not seen
-    yet. Muster replaces the graph's checkpointer, and saves the graph state for the next turn. If several agents share
-    a conversation, give each a separate memory by passing a name, such as `memory="sales"`.
+    yet. Muster replaces the graph's checkpointer, and saves the graph state for the next turn. If several graphs share
+    a conversation, keep their states separate by giving each a name, such as `memory="sales"`.
 
-    With `stream=False`, text is written only after the graph has finished.
+    With `stream=False`, `run` writes the model's text to the task's stream only after the graph has finished.
 
     By default, each request from LangChain's `HumanInTheLoopMiddleware` becomes a yes-or-no approval. With
-    `approvals=False`, the request goes through `task.ask` instead, and the middleware receives the answer unchanged.
+    `approvals=False`, `run` calls `task.ask` instead, and passes the JSON answer to the middleware unchanged.
 
     `cost` is a function that returns the cost of a model request. Other `options`, such as `context`, are passed to
     `astream`.

@@ -43,7 +43,7 @@ from ._view import View
 __all__ = ["ModelUsage", "Output", "run"]
 
 Output = TypeVar("Output")
-"""The type of the agent's output."""
+"""The output type of the Pydantic AI agent that you pass to `run`."""
 
 # Another try would end in the same way.
 _FINAL_ERRORS = (
@@ -76,8 +76,8 @@ async def run(
     The agent receives the conversation history unless you pass `prompt` or `message_history`. Other `options` are
     passed to `agent.run`. If you omit `deps`, the Muster task is passed as `deps`.
 
-    Muster saves the agent's messages for the next turn. If several agents share a conversation, give each a separate
-    memory by passing a name, such as `memory="sales"`.
+    Muster saves the Pydantic AI agent's messages as its memory for the next turn. If several AI agents share a
+    conversation, give each a separate memory by passing a name, such as `memory="sales"`.
 
     `approver` specifies who can approve tool calls. `cost` is a function that returns the cost of a model request.
     With `steering=True`, messages that the user sends while the task is running are added to the next model request.

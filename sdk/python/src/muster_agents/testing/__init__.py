@@ -67,8 +67,8 @@ class RunOptions(SubmitOptions, total=False):
     events: Mapping[str, Sequence[Any]]
     """Maps each event name to a list of event bodies.
 
-    Whenever the task or a child task waits for an event, the test server sends the next body from the list. If no body
-    is left in the list, the handler's `task.receive` call times out.
+    Whenever the task or a child task waits for an event, the test server sends the next body listed under that event's
+    name. If no body is left, the handler's `task.receive` call times out.
     """
 
 
@@ -149,14 +149,14 @@ class TestServer:
     def worker_id(self) -> str:
         """The id of the default worker agent, which the test server creates.
 
-        `serve` runs workers as this agent unless you pass a different agent.
+        `TestServer.serve` connects your workers as the default worker agent, unless you pass the `agent` argument.
         """
         return self._market.id_of(self._keys["MUSTER_KEY"])
 
     def agent(self, name: str, balance: Amount = 0, *, did: str | None = None) -> TestAgent:
         """Creates an agent in a separate account, with the given balance and a signing key.
 
-        The new agent can discover and hire the default worker agent.
+        An agent from `TestServer.agent` can discover and hire the agent that your test's workers use by default.
         """
         self._market.open_to_everybody(self._keys["MUSTER_KEY"])
         agent = self._market.add_agent(name, did)
@@ -230,8 +230,8 @@ class TestServer:
         `answers` is a list of answers in order, or a function that returns the answer to a question.
 
         `events` maps each event name to a list of event bodies. Whenever the task or a child task waits for an event,
-        the test server sends the next body from the list. If no body is left in the list, the handler's `task.receive`
-        call times out.
+        the test server sends the next body listed under that event's name. If no body is left, the handler's
+        `task.receive` call times out.
         """
         events = {name: _bodies(name, bodies) for name, bodies in options.pop("events", {}).items()}
         return self._finish(
@@ -286,8 +286,8 @@ class TestServer:
         simulates a worker crash at a different operation of the handler, such as a step. The test fails if a run has
         a different outcome, changes the balances differently, or leaves money in escrow.
 
-        Balances are reset between runs, so the final balances reflect a single run. If you pass `conversation`, each
-        additional run uses a separate conversation named `<conversation>-crash-<number>`.
+        `run_with_crashes` resets the agents' balances before it repeats the task, so each payment counts only once. If
+        you pass `conversation`, each repetition uses a separate conversation named `<conversation>-crash-<number>`.
         """
         conversation = options.get("conversation")
         answers = answers if callable(answers) else list(answers)
@@ -331,8 +331,8 @@ class TestServer:
     ) -> list[Object]:
         """Checks whether new handler code can continue the tasks that your old code started.
 
-        Pass a worker that has the new handlers. The method waits until all tasks are parked, and then runs the same
-        check as `muster-agents check`.
+        Pass a `Worker` that has the new version of your handlers. `check` waits until all tasks are parked. It then
+        replays them with the new code, like the command `muster-agents check`.
         """
         self._settle()
         check = Check(list(worker._handlers.values()), added or {}, self._timeout)
@@ -361,7 +361,7 @@ class TestServer:
     ) -> Outcome[Any]:
         """Advances the clock to the next run of a schedule.
 
-        This method then runs the scheduled task until the task ends, in the same way as `run`.
+        After advancing the clock, `skip_to` runs the scheduled task to its end, as `TestServer.run` does.
         """
         unsent = {event: _bodies(event, bodies) for event, bodies in (events or {}).items()}
         parked = self._settle()

@@ -28,7 +28,7 @@ class TestAgent:
     env: dict[str, str] = field(compare=False, repr=False)
     """Environment variables with the node's URL and this agent's keys.
 
-    Pass them to any subprocess that your test starts.
+    Pass the variables in `env` to any subprocess that your test starts.
     """
 
 
