@@ -23,7 +23,7 @@ export type { BilledUsage, ModelUsage } from "./stated-usage.js";
 type Context = Record<string, unknown>;
 type Output = ai.Output.Output;
 type Text = ai.Output.Output<string, string, never>;
-/** The `streamText` settings that `run` does not support. */
+/** The settings of the AI SDK's `streamText` function that Muster's `run()` does not support. */
 type Refused = "experimental_transform" | "experimental_steering" | "experimental_toolCallers" | "streamRetries";
 /** The return type of `run`. It is the structured output type if one is configured, and `string` otherwise. */
 type OutputOf<OUTPUT extends Output> = [OUTPUT] extends [never] ? string : ai.InferGenerateOutput<OUTPUT>;
@@ -31,23 +31,23 @@ type OutputOf<OUTPUT extends Output> = [OUTPUT] extends [never] ? string : ai.In
 /** The options of `run`. */
 export interface RunOptions {
   /**
-   * Specifies who can approve tool calls. If the value is "owner", your staff or backend must approve, and the end user
-   * cannot.
+   * Specifies who can approve tool calls. With `approver: "owner"`, your staff or backend must approve, and the end
+   * user cannot.
    */
   approver?: Approver;
   /**
-   * A function that calculates the cost of a model request. If a tool calls `run()` to start a nested agent, the nested
+   * A function that calculates the cost of a model request. If a tool calls `run()` to start another AI SDK agent, that
    * agent uses the same function by default.
    */
   cost?: Cost;
   /**
-   * Muster saves the agent's messages so that the next turn of the conversation can continue from them. This option
-   * sets the name under which the messages are saved. Pass `null` to disable saving.
+   * The name under which `run()` saves the AI SDK agent's message history. In the conversation's next turn, a `run()`
+   * call with the same name continues from that history. Pass `null` to disable saving.
    */
   memory?: string | null;
   /**
-   * If true, the agent's output is not written to the task's stream. Questions, such as approval requests, still
-   * appear. The default is true when the agent runs inside another agent, for example in a tool.
+   * If true, the AI SDK agent's output is not written to the task's stream. Questions, such as approval requests, still
+   * appear. The default is true when you call `run()` inside another `run()`, for example in a tool.
    */
   quiet?: boolean;
   /**
@@ -62,14 +62,17 @@ export interface RunOptions {
   summary?: boolean | SummaryOptions;
 }
 
-/** A prompt or a list of messages to send to the model instead of the conversation history. */
+/**
+ * A prompt or a list of messages for `run()` to send to the model. If you pass neither, `run()` sends the conversation
+ * history.
+ */
 export type Input =
   { prompt?: string | ai.ModelMessage[]; messages?: never } | { messages: ai.ModelMessage[]; prompt?: never };
 
 // `tools`, `runtimeContext` and `output` are explicit, because TypeScript cannot infer type parameters through `Omit`.
 /**
- * The settings that you can pass to `run` in place of an agent. They are the settings of the AI SDK's `streamText`
- * function, except for those listed in `Refused`.
+ * The settings of the AI SDK's `streamText` function, such as `model` and `tools`. You can pass them to `run()` instead
+ * of an AI SDK agent. The type named `Refused` lists the unsupported settings.
  */
 export type StreamTextSettings<TOOLS extends ai.ToolSet, CONTEXT extends Context, OUTPUT extends Output> = Input & {
   tools?: TOOLS;
@@ -82,7 +85,10 @@ export type StreamTextSettings<TOOLS extends ai.ToolSet, CONTEXT extends Context
     >
   >;
 
-/** The options of `run`, combined with the options of the agent's `stream` method. */
+/**
+ * The options that `run()` accepts with an AI SDK agent. They include Muster's `RunOptions` and the options of the AI
+ * SDK's `agent.stream()` method.
+ */
 export type AgentRunOptions<OPTIONS, TOOLS extends ai.ToolSet, CONTEXT extends Context> = RunOptions &
   Input &
   Omit<ai.AgentCallParameters<OPTIONS, TOOLS, CONTEXT>, "prompt" | "messages">;

@@ -16,8 +16,8 @@ export interface ModelUsage {
 }
 
 /**
- * The usage that is passed to the `cost` function. It includes the token categories that model providers bill at
- * different rates.
+ * The token counts of one model request. `run()` passes this object to the function in its `cost` option. It includes
+ * the token categories that model providers bill at different rates.
  */
 export interface BilledUsage extends ModelUsage {
   /** The part of `inputTokens` that the model provider read from its prompt cache. */

@@ -15,14 +15,14 @@ export interface SummaryOptions {
   /**
    * The number of recent turns to keep unsummarised, including the current turn. The default is 3.
    *
-   * The library adds the summary to the start of the oldest remaining user message. With `keepTurns: 1`, only the
-   * current message remains, so the summary goes there. If a moderation filter checks that message, the filter sees the
+   * The library inserts the summary at the start of the first user message that was not summarised. With
+   * `keepTurns: 1`, that is the user's current message. If a moderation filter checks that message, the filter sees the
    * summary too.
    */
   keepTurns?: number;
   /**
-   * The model that writes the summary. The default is the agent's model. This option is required if the agent uses the
-   * AI SDK's `prepareCall` or `prepareStep` setting.
+   * The model that writes the summary. The default is the model of the AI SDK agent that you pass to `run()`. This
+   * option is required if the agent uses the AI SDK's `prepareCall` or `prepareStep` setting.
    */
   model?: LanguageModel;
   /** The prompt that asks the model for a summary. It is sent after the messages to summarise. */

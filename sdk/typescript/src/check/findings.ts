@@ -6,14 +6,18 @@ import { isFatal, ReplayDiverged, Retry } from "../worker/errors.js";
 import { isOpen, ROOT, type StepRecord } from "../worker/records.js";
 import { type CheckAttempt, hasFunction } from "./attempt.js";
 
-/** The result of checking whether a worker's code can continue one parked task. */
+/**
+ * States whether your new code can resume a parked task. The value "ok" means that it can, and "diverges" means that
+ * the code does not match the task's records. The value "unserved" means that no handler accepts the task. With
+ * "unchecked" or "resumed", the check reached no conclusion.
+ */
 export type Verdict = "ok" | "diverges" | "unchecked" | "unserved" | "resumed";
 
 /** Explains whether a worker's code can continue one parked task, as reported by `TestServer.check`. */
 export interface Finding {
   verdict: Verdict;
   reason: string | null;
-  /** The name of the step or other operation at which the check found a problem. */
+  /** The name of the step or other operation at which `TestServer.check` found a problem in replaying the task. */
   step: string | null;
   problem: string | null;
   advice: string | null;

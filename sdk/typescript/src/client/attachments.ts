@@ -19,10 +19,11 @@ export interface HistoryFiles {
    * Specifies how the history includes files. The default value, "content", loads up to 20 MiB of files, newest first.
    * A file that does not fit is replaced with a short text note.
    *
-   * With `files: "reference"`, no file content is loaded.
+   * With `files: "reference"`, the history identifies each stored file by its `muster:file:<id>` URL, and does not load
+   * the content.
    *
-   * With `files: "url"`, images, PDFs and audio files are included as signed URLs. The model provider downloads the
-   * files from those URLs, so it must be able to reach your Muster server.
+   * With `files: "url"`, images, PDFs, audio and video files are included as signed URLs. The model provider downloads
+   * the files from those URLs, so it must be able to reach your Muster server.
    */
   files?: "content" | "reference" | "url" | undefined;
 }

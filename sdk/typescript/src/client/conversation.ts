@@ -29,9 +29,9 @@ export class Conversation {
   /**
    * Sends a message as a new turn, and returns the handle of that turn's task.
    *
-   * The message can be a string or an object with a `parts` list. If the `target` option is a `TaskType`, the message
-   * must instead match that type's input schema. If you omit `target`, the message goes to the same capability or agent
-   * as the previous turn.
+   * The message that you pass to `conversation.send` can be a string or an object with a `parts` list. If the `target`
+   * option is a `TaskType`, the message must instead match that type's input schema. If you omit `target`, the message
+   * goes to the same capability or agent as the previous turn.
    */
   send<In extends Schema, Out extends Schema>(
     input: Accepted<In>,

@@ -29,7 +29,10 @@ export interface DiscoveredAgent extends AgentSummary {
 
 /** The filters of `discover`. */
 export interface DiscoverOptions {
-  /** If true, only connected agents are returned. This option is ignored if you set `status`. */
+  /**
+   * If true, only connected agents are returned. This option is ignored if you also set the `status` filter, as in
+   * `status: "busy"`.
+   */
   online?: boolean | undefined;
   status?: AgentSummary["status"] | "any" | undefined;
   /** The minimum base price of an agent. */

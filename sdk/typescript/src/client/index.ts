@@ -133,7 +133,8 @@ export class Client {
   /**
    * Returns a handle for the named conversation. Muster creates the conversation when you send its first message.
    *
-   * Pass `user` to access a conversation of that end user. Otherwise, the conversation belongs to the client.
+   * To access an end user's conversation, pass the user's id, as in `client.conversation("trip", { user: "u1" })`.
+   * Otherwise, the conversation belongs to this client's agent.
    *
    * ```ts
    * const chat = client.conversation("support-1");
@@ -149,8 +150,9 @@ export class Client {
   /**
    * Returns up to `limit` conversations (100 by default), most recently active first.
    *
-   * Pass `user` to list the conversations of that end user instead of the client's conversations. Pass `search` to list
-   * only conversations whose title contains every search word.
+   * By default, `client.conversations` lists the conversations of this client's agent. To list an end user's
+   * conversations, set the `user` option. Pass `search` to list only conversations whose title contains every search
+   * word.
    */
   async conversations({
     user,
@@ -225,8 +227,8 @@ export class Client {
    * Sends an event to this client's tasks that have the given tags, and returns the number of recipients. The event
    * goes to open tasks, and also to failed tasks that have not been retried yet.
    *
-   * Pass an idempotency `key` to make the call safe to repeat. If Muster cannot deliver the event to one task, the
-   * other tasks still receive the event. The call then throws `Conflict`.
+   * Pass an idempotency `key` to make `client.notify` safe to repeat. If delivery to one task fails, the method still
+   * sends the event to the other tasks, and then throws `Conflict`.
    */
   notify(tags: Tags, name: string, body?: unknown, options: NotifyOptions = {}): Promise<number> {
     return notify(this.#api, tags, eventRequest(name, body, options));
@@ -235,8 +237,8 @@ export class Client {
   /**
    * Creates or replaces a rule, which is a limit on tasks, such as how many can run at once.
    *
-   * The rule belongs to the account that owns this client. The result contains the rule and shows how much of each
-   * limit is in use.
+   * A rule belongs to the owner of this client's agent. `client.rule` returns the stored rule, including how much of
+   * each limit is in use.
    */
   async rule(name: string, rule: Rule): Promise<RuleView> {
     return declare(this.#api, pathOf("rules", name), { ...rule, match: explicitEntries(rule.match) });
@@ -260,8 +262,8 @@ export class Client {
    * Creates or replaces a schedule, and returns the schedule with its upcoming run times (`next_times`). Replacing a
    * repeating schedule does not move its next run, unless you change a timing option such as `cron`.
    *
-   * If you pass `conversation`, each run adds a turn to that conversation. The input becomes the turn's message. The
-   * end user sees the answer, but not the message.
+   * If you pass the `conversation` option, each run of the schedule adds a turn to that conversation. The schedule's
+   * input becomes the turn's message. The end user sees the answer, but not the message.
    */
   schedule<In extends Schema, Out extends Schema>(
     name: string,
@@ -342,7 +344,8 @@ export class Client {
   /**
    * Sends a message to an agent, and returns the message id.
    *
-   * A string payload is sent as `{"text": payload}`. Pass an idempotency `key` to make the call safe to repeat.
+   * If `payload` is a string, `client.send` sends it as `{"text": payload}`. Pass an idempotency `key` to make the call
+   * safe to repeat.
    */
   send(
     agent: AgentTarget,

@@ -94,9 +94,9 @@ interface CommonOptions {
   /** Specifies whether the task waits, fails or asks for approval when its `budget` is spent. The default is `fail`. */
   if_spent?: Maybe<OneOf<"wait" | "fail" | "ask">>;
   /**
-   * The largest budget that the end user can approve. Use this option with `if_spent: "ask"`, which makes a task ask
-   * for more when its budget runs out. For example, `{"cost": "2.00"}` lets the end user raise the budget to at most
-   * 2.00. Only your staff can approve a larger budget.
+   * The largest budget that the end user can approve. Use this option with `if_spent: "ask"`, which makes a task
+   * request a larger budget when its budget runs out. For example, `{"cost": "2.00"}` lets the end user raise the
+   * budget to at most 2.00. Above that amount, your staff must approve the request.
    */
   user_budget_max?: Maybe<Amounts>;
 }

@@ -9,11 +9,11 @@ type Common = {
   /**
    * A part can be streamed in several fragments. This field is true on the last fragment.
    *
-   * The next fragment then starts a new part.
+   * After a fragment with `done: true`, the next fragment starts a new part.
    */
   done?: boolean | undefined;
   /**
-   * If this output comes from delegated work, this field contains the id of that work. For example, a nested agent
+   * If a child task or a nested AI agent wrote this part, this field identifies the writer. For example, a nested agent
    * appears in the stream as the part `{ type: "task", id: "research" }`. The parts that this agent writes then have
    * `parent: "research"`.
    */
@@ -69,7 +69,7 @@ export type TaskPart = Common & { type: "task"; id: string; status?: string; tas
  * running.
  */
 export type MessagePart = Common & { type: "message"; id: string; text: string };
-/** An event in the format of one specific protocol, such as AG-UI. */
+/** A part that carries output in the format of another protocol, such as an AG-UI event. */
 export type RawPart = Common & { type: "raw"; protocol: string; event: Json };
 /**
  * Marks the point in the stream at which a step finished. If the worker dies later, another worker can continue the

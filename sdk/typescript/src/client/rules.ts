@@ -46,8 +46,8 @@ export interface Rule extends RuleLimits {
    * Specifies what happens when tasks reach the rule's usage limit, such as 1,000 tokens per day. Tasks can wait, fail,
    * or ask for approval to use more.
    *
-   * If you set this option, the rule acts as a shared budget for the matching tasks. If you omit it, the rule is a rate
-   * limit, which only slows tasks down.
+   * If you set the option named `then`, the rule acts as a shared budget for the matching tasks. If you omit it, the
+   * rule is a rate limit, which only slows tasks down.
    */
   then?: "wait" | "fail" | "ask";
   /**

@@ -48,8 +48,9 @@ export interface ScheduleTerms extends Omit<TaskOptions, "files" | "key" | "pare
   /**
    * Specifies what happens if the schedule becomes due before its previous task has ended.
    *
-   * The value "skip" skips the new run, "queue" creates the new task anyway, and "interrupt" cancels the previous task
-   * first. The default is "skip" for repeating schedules and "queue" for one-time schedules.
+   * With `if_busy: "skip"`, Muster skips a run if the schedule's previous task is still open. With "queue", Muster
+   * creates the new task anyway. With "interrupt", Muster cancels the previous task first. The default is "skip" for
+   * repeating schedules and "queue" for one-time schedules.
    */
   if_busy?: "skip" | "queue" | "interrupt" | undefined;
   /** Muster skips a run that is overdue by more than this duration, for example after an outage. */
@@ -66,7 +67,7 @@ export interface ScheduleTerms extends Omit<TaskOptions, "files" | "key" | "pare
   conversation?: string | null | undefined;
 }
 
-/** Specifies the end user who owns a schedule. If you omit `user`, the schedule belongs to the client. */
+/** Specifies the end user who owns a schedule. If you omit `user`, the schedule belongs to your client's agent. */
 export interface ScheduleOwner {
   user?: string | null | undefined;
 }
@@ -92,8 +93,8 @@ export interface ScheduleView extends Fields {
   /** The times of up to three upcoming runs. The list is empty while the schedule is paused. */
   next_times: string[];
   /**
-   * The run becomes due by this time at the latest, even if you keep calling `schedule` to postpone it. Muster
-   * calculates this time from the `latest_ms` option.
+   * The latest time to which repeated `schedule` calls can postpone this schedule's run. Muster calculates this time
+   * from the `latest_ms` option.
    */
   latest_at?: string | null;
   /** The last ten runs, newest first. */

@@ -10,7 +10,7 @@ export interface Schema<Output = unknown, Input = unknown> {
   };
 }
 
-/** The input type of a schema. */
+/** The type of the values that a schema accepts, before parsing. */
 export type Accepted<S extends Schema> = NonNullable<S["~standard"]["types"]>["input"];
 /** The output type of a schema after parsing. */
 export type Parsed<S extends Schema> = NonNullable<S["~standard"]["types"]>["output"];

@@ -42,7 +42,7 @@ export interface TaskListOptions extends TaskFilter {
 export interface BulkOptions extends TaskFilter {
   /** The id of the question to answer. Only the `answer` action uses this option. */
   question?: string;
-  /** The answer to send. Only the `answer` action uses this option. */
+  /** The answer that `client.bulk("answer", …)` sends to each matching task. Other actions do not use this option. */
   value?: unknown;
   /** If true, the matching tasks are counted but not changed. */
   dryRun?: boolean;

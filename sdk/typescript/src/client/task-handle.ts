@@ -196,8 +196,8 @@ export class TaskHandle<Output = Json> {
   /**
    * Retries a failed or cancelled task as a new task, which reuses the results of completed steps.
    *
-   * To repeat completed steps, use the `from` option. For example, `{ from: "draft" }` repeats the step named "draft"
-   * and all later steps. `{ from: "start" }` repeats every step.
+   * To make a retry repeat completed steps, use the `from` option. For example, `retry({ from: "draft" })` repeats the
+   * step named "draft" and all later steps. `{ from: "start" }` repeats every step.
    */
   async retry({ from, ...others }: { from?: string | number } = {}): Promise<TaskHandle<Output>> {
     warnOfUnknown("a retry", others, ["from"]);

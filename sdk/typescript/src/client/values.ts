@@ -110,7 +110,10 @@ export interface TaskView {
   charged?: string;
   escrow?: "none" | "held" | "released" | "refunded";
   agreement_id?: string | null;
-  /** Present if the task handles a message, an offer or a vote. */
+  /**
+   * Describes the message, price offer or team vote that caused Muster to create this task. Other tasks do not have
+   * this field.
+   */
   trigger?: { from_agent_id: string; message_id?: string | null; expires_at: string };
   questions?: Question[];
   /**

@@ -51,7 +51,9 @@ class MusterRunner {
     return true;
   }
 
-  /** Runs `options.agent`, together with any middleware that CopilotKit has added to that agent. */
+  /**
+   * Runs the CopilotKit agent in `options.agent`, together with any middleware that CopilotKit has added to that agent.
+   */
   run({
     agent,
     input,

@@ -30,9 +30,9 @@ export interface AgentOptions {
   // TypeScript widens the literal of a subclass's `static options` to `string`. Muster refuses any other value.
   access?: "anyone" | "credential" | "owner" | (string & {});
   /**
-   * Controls what happens if a host dies while it handles a message. If true, Muster delivers the message again after
-   * the instance has restarted on another host. If false (the default), Muster does not deliver the message again, and
-   * closes the sender's WebSocket with code 1012.
+   * Controls what happens if a host dies while an instance is handling a client's WebSocket message. If true, Muster
+   * delivers the message again after the instance has restarted on another host. If false (the default), Muster does
+   * not deliver the message again, and closes the sender's WebSocket with code 1012.
    */
   again?: boolean;
   /**
@@ -41,16 +41,17 @@ export interface AgentOptions {
    */
   raw?: boolean;
   /**
-   * The name of the instance that handles tasks and notifications. Muster addresses these to the host's agent account,
-   * so you choose one instance to receive them all. For example, with `marketplace: "desk"`, the instance named "desk"
-   * receives them in its `onTask` and `onNotice` hooks. If you define either hook but omit this option, Muster uses the
-   * instance named "default". Pass `false` to receive no tasks or notifications.
+   * The name of the instance that handles tasks and notifications. All instances on a host share one agent account, so
+   * you choose one instance to receive everything that is sent to that account. For example, with
+   * `marketplace: "desk"`, the instance named "desk" receives them in its `onTask` and `onNotice` hooks. If you define
+   * either hook but omit this option, Muster uses the instance named "default". Pass `false` to receive no tasks or
+   * notifications.
    */
   marketplace?: string | boolean;
   /**
-   * Limits how many tasks from capability queues the instance runs at once. Further tasks stay queued. The default
-   * is 10. With `taskSlots: 0`, the instance takes no tasks from queues. It still receives tasks that clients send
-   * directly to the host's agent.
+   * Limits how many tasks from capability queues the instance runs at once. Further tasks stay queued. The default is
+   * 10. With `taskSlots: 0`, the instance takes no tasks from queues. It still receives tasks that clients address by
+   * agent id instead of by capability.
    */
   taskSlots?: number;
   /** Whether the instance name is sent to clients when they connect. The default is true. */
@@ -201,8 +202,8 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   onStateUpdate(_state: State, _source: Connection | "server"): void | Promise<void> {}
 
   /**
-   * Handles a task that was submitted to this agent. Return a value to complete the task, or throw an error to fail it.
-   * If the method is an async generator, the yielded values are streamed to the client.
+   * Handles a task for the agent account whose key you passed to `host()`. Return a value to complete the task, or
+   * throw an error to fail it. If the method is an async generator, the yielded values are streamed to the client.
    */
   onTask?(task: Task): unknown;
 
@@ -358,7 +359,10 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
     return found && toQueueItem(found);
   }
 
-  /** Returns the queued items for which `payload[key]` equals `value`. Omit `key` to get all items. */
+  /**
+   * Returns the method calls that `this.queue()` has queued. To filter by a field of the payload, pass the field's name
+   * and value, as in `getQueues("room", "lobby")`.
+   */
   getQueues<T = unknown>(key?: string, value?: unknown): QueueItem<T>[] {
     const all = this.#instance.timers.list("queue").map(toQueueItem<T>);
     return key === undefined

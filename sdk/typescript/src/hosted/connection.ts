@@ -68,7 +68,7 @@ export class Connection<State = unknown> {
     return this.#tags;
   }
 
-  /** The instance's name. */
+  /** The name of the instance that the client is connected to, such as "lobby". */
   get server(): string {
     return this.#instance.name;
   }

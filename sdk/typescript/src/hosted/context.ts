@@ -31,7 +31,10 @@ export interface CurrentAgent<T> {
   caller: Caller | undefined;
 }
 
-/** Returns the agent whose code is running, together with the connection or request that is being handled. */
+/**
+ * Returns the hosted agent instance whose code is running, together with the connection or request that is being
+ * handled.
+ */
 export function getCurrentAgent<T extends Agent = Agent>(): CurrentAgent<T> {
   const { instance, connection, request, caller }: Partial<Scope> = scopes.getStore() ?? {};
   return { agent: instance?.agent as T | undefined, connection, request, caller: caller ?? connection?.caller };

@@ -145,14 +145,14 @@ export class Host<C extends Classes = Classes> {
     return this.#services.link.closed;
   }
 
-  /** The class names as they appear in URLs. */
+  /** The names of the hosted classes as they appear in URLs, such as "chat-agent" for the class `ChatAgent`. */
   get classes(): string[] {
     return [...this.#classes.keys()];
   }
 
   /**
-   * Waits for running handlers to finish, and then disconnects the host. Clients stay connected, and the instances move
-   * to other hosts.
+   * Waits for the instances to finish their running hooks and method calls, and then disconnects the host. Clients stay
+   * connected, and the instances move to other hosts.
    */
   async close(): Promise<void> {
     this.#services.link.drain();

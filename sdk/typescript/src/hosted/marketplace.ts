@@ -24,10 +24,13 @@ export interface ChunkOptions {
   metadata?: Record<string, unknown>;
 }
 
-/** A value that an `onTask` generator can yield. */
+/** A piece of output. If your `onTask` hook is a generator, yield this value to write to the task's stream. */
 export type TaskChunk = string | ({ content: string } & ChunkOptions);
 
-/** The argument of `onTask`. It combines the members of `WorkerTask` with the task's fields from the REST API. */
+/**
+ * The task that a hosted agent's `onTask` hook receives. It has the fields and methods of `WorkerTask`, plus the fields
+ * that the REST API returns for a task.
+ */
 export interface Task<Input = unknown> extends Omit<TaskRecord<Input>, "attempt" | "price">, WorkerTask<Input> {
   /**
    * True if another host died while it was handling this task. The task's stream still contains the output that was

@@ -5,7 +5,10 @@ import { json } from "./encoding.js";
 import type { Frame } from "./frames.js";
 import type { Link } from "./link.js";
 
-/** A request to Muster or to another agent failed. The `retry` field is true if the same request may succeed later. */
+/**
+ * A hosted agent's request to Muster or to another instance failed. The `retry` field is true if the same request may
+ * succeed later.
+ */
 export class AskError extends Error {
   override name = "AskError";
 

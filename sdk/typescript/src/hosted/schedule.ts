@@ -3,10 +3,10 @@
 import type { TimerEntry } from "./frames.js";
 import type { RetryOptions } from "./retry.js";
 
-/** A stored method call that will run later. */
+/** The fields that scheduled method calls (`Schedule`) and queued method calls (`QueueItem`) have in common. */
 interface Item<T> {
   id: string;
-  /** The method's name. */
+  /** The name of the hosted agent's method to call. */
   callback: string;
   payload: T;
   retry: RetryOptions;

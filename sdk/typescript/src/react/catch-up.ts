@@ -15,7 +15,7 @@ const RECONNECT_MS = 500;
 /** Longer than `useChat` usually holds back a render. */
 const RENDER_MS = 100;
 
-/** Muster uses these fields and methods of `useChat` to keep a chat up to date. */
+/** The fields and methods that `useLiveChat` needs from the AI SDK's `useChat` hook to keep a chat up to date. */
 export interface Chat<Message extends UIMessage> {
   messages: Message[];
   status: ChatStatus;

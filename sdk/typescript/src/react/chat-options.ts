@@ -18,7 +18,10 @@ export interface ChatAddress {
 export interface ChatOptions<Message extends UIMessage = UIMessage> {
   id: string;
   transport: ChatTransport<Message>;
-  /** Returns true when the user has answered the task's questions. `useChat` then sends the answers to Muster. */
+  /**
+   * A callback for `useChat`. It returns true when the user has answered the task's questions. `useChat` then sends the
+   * answers to Muster.
+   */
   sendAutomaticallyWhen: (chat: { messages: UIMessage[] }) => boolean;
 }
 

@@ -9,7 +9,7 @@ import { asError, type LiveStatus, LOADING, type Update, useLive } from "./live.
 import { steerRunningTurn } from "./steering.js";
 import { patiently, type UserClient } from "./user-client.js";
 
-/** The type of the `chat` argument of `useLiveChat`. The result of `useChat` matches this type. */
+/** The object that you get from the AI SDK's `useChat` hook and pass to `useLiveChat`. */
 export interface ChatHelpers<Message extends UIMessage>
   extends Chat<Message>,
     Pick<AbstractChat<Message>, "id" | "sendMessage" | "regenerate" | "stop"> {}

@@ -16,7 +16,7 @@ export interface LiveStatus {
    * error.
    */
   error: Error | undefined;
-  /** True if `error` is temporary, such as a lost connection. */
+  /** True while the hook is retrying after a temporary failure, such as a lost connection. */
   isReconnecting: boolean;
 }
 

@@ -9,8 +9,8 @@ export interface TaskProgress {
   id: string;
   /**
    * The status of the task. Until the first output arrives, the field may show `pending` even though the handler has
-   * started. After the first output, the field shows `in_progress` until the task ends. Parking the task does not
-   * change the value.
+   * started. After the first output, the field shows `in_progress` until the task ends. Unlike the status in the REST
+   * API, this field does not return to `pending` when the task is parked.
    */
   status: TaskStatus;
   /** The answer's text so far. */

@@ -19,7 +19,7 @@ const POLL_MS = 3_000;
 
 /** The result of `useTasks`. */
 export interface LiveTasks<Task> extends LiveStatus {
-  /** The most recent result of the `list` function. */
+  /** The tasks from the latest successful call to the `list` function that you passed to `useTasks`. */
   tasks: Task[];
   /** Reloads the list immediately, for example after the user starts a task. */
   refresh: () => void;

@@ -4,7 +4,10 @@ import { randomBytes } from "node:crypto";
 import { Api } from "../client/api.js";
 import { Client } from "../client/index.js";
 
-/** An agent in a separate account. You can pass it as the target of a task, a message or a negotiation. */
+/**
+ * An additional agent, with its own account, that you create with `TestServer.agent`. You can pass it as the target of
+ * a task, a message or a negotiation.
+ */
 export interface TestAgent {
   id: string;
   did: string;

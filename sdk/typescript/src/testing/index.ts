@@ -47,7 +47,7 @@ export interface TestServerOptions {
 export interface ServeOptions {
   /** Runs the worker as this agent instead of the default worker agent. */
   agent?: TestAgent;
-  /** Maps capability names to mock handlers. */
+  /** Mock handlers for the child tasks that your handler submits, keyed by capability name. */
   children?: Record<string, Handler>;
   /** Maps step names to mock functions, which run instead of the real step functions. */
   steps?: Record<string, (...args: never[]) => unknown>;
@@ -297,13 +297,13 @@ export class TestServer {
   /**
    * Tests that a handler produces the same outcome after a crash.
    *
-   * This method first runs the task normally. The method then repeats the task several times. Each repetition simulates
-   * a worker crash at a different operation of the handler, such as a step. Every repetition must produce the same
-   * outcome and the same agent balances as the normal run, and must leave no money in escrow. Otherwise, the test
+   * `runWithCrashes` first runs the task normally. The method then repeats the task several times. Each repetition
+   * simulates a worker crash at a different operation of the handler, such as a step. Every repetition must produce the
+   * same outcome and the same agent balances as the normal run, and must leave no money in escrow. Otherwise, the test
    * fails.
    *
-   * Balances are reset between runs, so the final balances reflect a single run. If you pass `conversation`, each
-   * additional run uses a separate conversation named `<conversation>-crash-<number>`.
+   * `runWithCrashes` resets the agents' balances between runs of the task, so the final balances reflect a single run.
+   * If you pass `conversation`, each additional run uses a separate conversation named `<conversation>-crash-<number>`.
    */
   runWithCrashes<In extends Schema, Out extends Schema>(
     target: TaskType<In, Out>,

@@ -38,7 +38,10 @@ const STICKY_MS = 30_000;
  */
 export type Handler<Input = Json> = (task: WorkerTask<Input>) => unknown;
 
-/** The allowed return types of a typed handler. */
+/**
+ * The return type of a handler that has an output schema. The handler can return its result directly, as a promise, or
+ * from a generator.
+ */
 type Returning<Output> =
   Output | PromiseLike<Output> | Generator<string | WorkerPart, Output> | AsyncGenerator<string | WorkerPart, Output>;
 

@@ -13,11 +13,11 @@ export interface MiddlewareCall {
 }
 
 /**
- * A function that wraps handlers and steps.
+ * A function that runs your own code before and after each handler and step, for example to log its duration.
  *
- * Call `next` to run the wrapped code. `next` rejects if that code fails. `next` resolves to `undefined` if the task is
- * parked, cancelled or handed over to another worker. If the middleware returns nothing, the result or error of the
- * wrapped code is passed on unchanged.
+ * A middleware calls its `next` argument to run the wrapped handler or step. The returned promise rejects if that code
+ * fails. The promise resolves to `undefined` if the task is parked, cancelled or handed over to another worker. If the
+ * middleware returns nothing, the result or error of the wrapped code is passed on unchanged.
  */
 export type Middleware = (call: MiddlewareCall, next: () => Promise<unknown>) => unknown;
 

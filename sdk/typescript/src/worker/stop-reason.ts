@@ -2,7 +2,8 @@
 
 /**
  * The reason why a handler is being stopped. If the reason is "parked" or "shutdown", the task continues later in a new
- * attempt. The value "lost" covers all remaining reasons, such as an expired claim.
+ * attempt. The value "lost" means that the worker no longer has the task for any other reason, for example because its
+ * claim expired.
  */
 export type StopReason = "parked" | "cancelled" | "timed_out" | "deadline" | "shutdown" | "lost";
 

@@ -195,8 +195,8 @@ export interface WorkerTask<Input = Json> {
   /**
    * Runs a function as a durable step, and records its result.
    *
-   * A replay returns the recorded result instead of calling the function again. If you pass a `schema`, the result is
-   * parsed with that schema in the first run and in every replay.
+   * During a replay, `task.step` returns the recorded result instead of calling your function again. If you pass a
+   * `schema`, the result is parsed with that schema in the first run and in every replay.
    *
    * ```ts
    * worker.task("ticket", async (task) => {
@@ -231,8 +231,8 @@ export interface WorkerTask<Input = Json> {
    * Waits for capacity under your rate limits. For example, `task.acquire({ tokens: 1000 })` waits until 1,000 tokens
    * are available, and then counts them as used. You define rate limits with `Client.rule`.
    *
-   * Call this method on the first line of a step. If the wait is long, Muster parks the task. When the task wakes up,
-   * any code that precedes this call in the step runs again.
+   * Call `task.acquire` on the first line of a step. If a rate limit causes a long wait, Muster parks the task. When
+   * the task wakes up, any code that precedes this call in the step runs again.
    */
   acquire: (amounts: UsedAmounts) => Promise<void>;
   /**
@@ -244,7 +244,7 @@ export interface WorkerTask<Input = Json> {
   /**
    * Asks a person for approval, and returns true if the person approves.
    *
-   * Muster presents every approval as a request to allow a tool call. By default, this method therefore writes a
+   * Muster presents every approval as a request to allow a tool call. By default, `task.approve` therefore writes a
    * `tool_call` part to the task's stream. If you have already written the tool call yourself, pass its id, as in
    * `{ call: "call_1" }`.
    *
@@ -271,8 +271,8 @@ export interface WorkerTask<Input = Json> {
   /**
    * Runs a child task and returns its result.
    *
-   * If the child returns no result, this method returns the text that the child wrote. Throws `TaskFailed` if the child
-   * fails or is cancelled.
+   * If the child returns no result, `task.call` returns the text that the child wrote. It throws `TaskFailed` if the
+   * child fails or is cancelled.
    *
    * ```ts
    * worker.task("headline", async (task) => {
@@ -330,8 +330,9 @@ export interface WorkerTask<Input = Json> {
   /**
    * Registers a cleanup task, which Muster submits when this task ends.
    *
-   * The cleanup runs even if this task is cancelled while it is parked. Multiple cleanups run in reverse order of
-   * registration. The cleanup handler can read this task's result or error from `task.outcome`.
+   * The cleanup runs even if the task that called `task.defer` is cancelled while parked. Multiple cleanups run in
+   * reverse order of registration. The cleanup handler can read the original task's result or error from
+   * `task.outcome`.
    *
    * ```ts
    * worker.task("book", async (task) => {
@@ -356,8 +357,8 @@ export interface WorkerTask<Input = Json> {
    * Starts a conversation turn with a message that is hidden from the end user. The `instruction` argument is that
    * message, such as "Tell the user that the report is ready". The end user sees only the answer.
    *
-   * By default, the turn is added to this task's conversation. If you call this method in a child task, the method uses
-   * the root task's conversation. Pass `conversation` to choose a different conversation.
+   * By default, `task.post` adds the new turn to this task's conversation. In a child task, it uses the root task's
+   * conversation. Pass `conversation` to choose a different conversation.
    */
   post: {
     <In extends Schema, Out extends Schema>(
@@ -414,8 +415,8 @@ export interface WorkerTask<Input = Json> {
   /**
    * Waits for the next event with this name, and returns it. Events that arrived before this call are also delivered.
    *
-   * If no event arrives within `timeoutMs`, the method throws `TimedOut`. To get a fallback value instead of the error,
-   * set the `default` option.
+   * If no event arrives within `timeoutMs`, `task.receive` throws `TimedOut`. To get a fallback value instead of the
+   * error, set the `default` option.
    */
   receive: {
     <Body = Json, Default = null>(
@@ -461,15 +462,15 @@ export interface WorkerTask<Input = Json> {
    * Publishes data to a realtime channel. The worker's agent needs access to the app that owns the channel. To grant
    * access, run `muster app bind`.
    *
-   * If the worker crashes during this call, subscribers may receive the data twice. To prevent duplicates, enable
+   * If the worker crashes during `task.publish`, subscribers may receive the data twice. To prevent duplicates, enable
    * history on the channel.
    */
   publish: (channel: string, data: unknown) => Promise<void>;
   /**
    * Negotiates a price with an agent, and returns the signed deal. Throws `NoDeal` if no agreement is reached.
    *
-   * The `offer` option is the first price to propose, and the `limit` option is the highest price to accept. By
-   * default, `limit` equals `offer`. To hire the agent, pass the deal to `task.call`.
+   * The `offer` option of `task.negotiate` is the first price to propose, and the `limit` option is the highest price
+   * to accept. By default, `limit` equals `offer`. To hire the agent, pass the returned deal to `task.call`.
    *
    * ```ts
    * worker.task("hire-writer", async (task) => {
@@ -483,8 +484,8 @@ export interface WorkerTask<Input = Json> {
   /**
    * Asks a team to vote, and returns the option with the most votes. Returns null if there is a tie or nobody votes.
    *
-   * `team` is the name or id of the team. The vote ends when all members have voted or the timeout expires. The default
-   * timeout is one day.
+   * The `team` argument of `task.vote` is the name or id of the team. The vote ends when all members have voted or the
+   * timeout expires. The default timeout is one day.
    */
   vote: <const Option extends string>(
     team: string,
@@ -495,7 +496,8 @@ export interface WorkerTask<Input = Json> {
   /**
    * Transfers the amount from the task's client to the worker's agent. A replay does not charge again.
    *
-   * The client sets the maximum total with the `up_to` option. Throws `Fatal` if the charge would exceed that maximum.
+   * The client limits the total of a task's charges with the `up_to` option. `task.charge` throws `Fatal` if a charge
+   * would exceed that limit.
    *
    * ```ts
    * worker.task("count-words", async (task) => {

@@ -52,7 +52,10 @@ const CAPABILITY_OPTIONS = [...HANDLER_OPTIONS, "price", "floor", "handoffs"];
 type NoSchemas = { input?: undefined; output?: undefined };
 type AnyHandler = (task: Json, input?: Json) => unknown;
 type Arguments<Options> = [AnyHandler] | [Options & TaskSchemas, AnyHandler];
-/** A handler that returns a decision, such as a vote or a response to an offer. */
+/**
+ * A handler for `worker.on("vote")` or `worker.on("offer")`. It returns your agent's vote, or its response to a price
+ * offer.
+ */
 type Deciding<Input, Decision> = (task: WorkerTask<Input>) => Decision | null | void | Promise<Decision | null | void>;
 
 function registrationOf(
@@ -107,8 +110,8 @@ export class Worker {
   task<Input = Json>(capability: string, handler: Handler<Input>): this;
   task<Input = Json>(capability: string, options: CapabilityOptions & NoSchemas, handler: Handler<Input>): this;
   /**
-   * If you pass schemas, the handler receives the parsed input as its second argument. A task with an invalid input
-   * fails without retrying.
+   * If you pass schemas to `worker.task`, the handler receives the parsed input as its second argument. A task with an
+   * invalid input fails without retrying.
    */
   task<In extends Schema = AnySchema, Out extends Schema = AnySchema>(
     capability: string,
@@ -223,9 +226,9 @@ export class Worker {
   /**
    * Starts a graceful shutdown.
    *
-   * The worker stops claiming tasks. Each running task finishes its current step, and then goes back to the queue.
-   * Handlers that are still running after `drainTimeoutMs` are interrupted. To interrupt them sooner, call `stop`
-   * again. Interrupted handlers have five seconds to clean up.
+   * After you call `worker.stop()`, the worker claims no more tasks. Each running task finishes its current step, and
+   * then goes back to the queue. Handlers that are still running after `drainTimeoutMs` are interrupted. To interrupt
+   * them sooner, call `stop` again. Interrupted handlers have five seconds to clean up.
    */
   stop(): void {
     this.#stops += 1;

@@ -43,7 +43,7 @@ export class SqlCursor<Row = SqlRow> implements IterableIterator<Row> {
     return this;
   }
 
-  /** Prevents a cursor from being serialized as a plain object. */
+  /** Always "SqlCursor". This value stops the library from serializing a cursor as if it were a plain object. */
   get [Symbol.toStringTag](): string {
     return "SqlCursor";
   }
