@@ -27,7 +27,7 @@ function answer(prompt) {
   if (text in tools) return [{ type: "tool-call", toolCallId: crypto.randomUUID(), toolName: text, input: "{}" }];
   if (role === "user" && text !== "count") return says(`Read ${text.length} letters.`);
   // As a model does, it goes on from the words that the prompt ends with.
-  const said = role === "assistant" ? text.split(" ").length - 1 : 0;
+  const said = role === "assistant" ? Number(text.match(/(\d+) $/)?.[1] ?? -1) + 1 : 0;
   return says(...Array.from({ length: WORDS - said }, (_, n) => `${said + n} `));
 }
 
