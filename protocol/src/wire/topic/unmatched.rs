@@ -91,13 +91,16 @@ mod tests {
     #[test]
     fn a_name_that_is_misspelt_is_put_right() {
         for (name, meant) in [
-            ("task-stream:", "task_stream:<task id>, on /socket/agent and /socket/hirer"),
+            (
+                "task-stream:",
+                "task_stream:<task id>? That topic is available on /socket/agent and /socket/hirer",
+            ),
             ("taskStream:", "task_stream:<task id>"),
             ("tsak:", "task:<task id>"),
             ("Message:", "messages:<agent id>"),
             ("agents/", "agents:discovery"),
             ("negotiations:", "negotiation:<id>"),
-            ("agent_discovery", "agents:discovery, on /socket"),
+            ("agent_discovery", "agents:discovery? That topic is available on /socket"),
             ("analytic:global", "analytics:agent:<agent id>"),
         ] {
             let told = why_unmatched(Mount::Main, &format!("{name}{ID}"));
