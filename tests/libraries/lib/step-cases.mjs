@@ -132,7 +132,7 @@ export const STEP_CASES = {
       [
         ["stepWith", { name: "quick", retries: 1, backoffMs: 1 }, [failsOnce("quick"), ["write", "A"]]],
         ["stepWith", { name: "wrote", retries: 1, backoffMs: 1 }, [["write", "B"], failsOnce("wrote")]],
-        ["stepWith", { name: "slow", retries: 1, backoffMs: 2_200, timeoutMs: 1_000 }, [["once", "slow", [HANG]]]],
+        ["stepWith", { name: "slow", retries: 1, backoffMs: 4_000, timeoutMs: 1_000 }, [["once", "slow", [HANG]]]],
         [
           "step",
           "busy",
