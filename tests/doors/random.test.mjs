@@ -12,8 +12,11 @@ import { sized } from "../harness/size.mjs";
 import { plain, readA2a, uiText, uiTools, uuid } from "./lib/doors.mjs";
 import { doorsOf } from "./lib/world.mjs";
 
-/** Together these write every type of part, wait in every way, restart, stop and complete. */
-const FEW_SEEDS = [1, 3, 4, 5, 7, 9];
+/**
+ * Together these write every type of part, wait in every way, restart, stop and complete. In seed 95, a tool call stays open
+ * during two questions.
+ */
+const FEW_SEEDS = [1, 3, 4, 5, 7, 9, 95];
 const ALL_SEEDS = Array.from({ length: 300 }, (_, index) => index + 1);
 const SEEDS = process.env.TEST_SEEDS?.split(",").map(Number) ?? sized(FEW_SEEDS, ALL_SEEDS);
 const MOVES = 16;

@@ -29,7 +29,7 @@ pub(super) struct Call {
     pub seq: u64,
     /// The fields of the call's `tool-input-start` and `tool-input-available`.
     fields: Object,
-    /// The arguments that the client has received so far.
+    /// The arguments so far, including those that an earlier response sent. `leave_to_worker` sends them again.
     arguments: String,
     /// The input as the server's schema has completed it.
     validated: Option<Json>,
@@ -73,8 +73,8 @@ impl Call {
     }
 
     fn send(&mut self, delta: &str, events: &mut Vec<Object>) {
+        self.arguments.push_str(delta);
         if !delta.is_empty() && !self.is_complete {
-            self.arguments.push_str(delta);
             events.push(object! { "type": "tool-input-delta", "toolCallId": self.fields.get("toolCallId"), "inputTextDelta": delta });
         }
     }
