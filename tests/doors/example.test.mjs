@@ -369,7 +369,7 @@ test("the hooks of a chat", async (t) => {
     await send(page, "lost");
     await texts(page, "p", "hello", "HELLO", "again", "AGAIN", "lost", "Too long.");
     await show("Chat", { id: "no such/name" });
-    await becomes(async () => /^name/.test((await page.locator("p").allTextContents()).join()), true);
+    await becomes(async () => /^`name`/.test((await page.locator("p").allTextContents()).join()), true);
   });
 
   await t.test("a tool of the page runs once, however long it takes", async () => {

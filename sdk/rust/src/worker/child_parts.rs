@@ -128,7 +128,8 @@ impl ChildParts {
     fn unreadable(&self, code: &'static str, why: &str) -> Result {
         let message = format!(
             "the output of the child task {} cannot be streamed, because the child's stream has {why}. To \
-             continue without that output, remove the `stream` option from task.call() and retry this task",
+             continue without that output, remove the `stream` option from task.call() and retry this task. \
+             To run the child again, retry with `from` set to the call's step number",
             self.child
         );
         Err(Error::coded(code, message))

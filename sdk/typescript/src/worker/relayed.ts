@@ -123,7 +123,7 @@ export class ChildStream {
     return new Fatal(
       `the output of the child task ${this.#child} cannot be relayed to this task's stream, because the ` +
         `child's stream ${why}. To continue without that output, remove the \`stream\` option from ` +
-        "task.call() and retry this task",
+        "task.call() and retry this task. To run the child again, retry with `from` set to the call's step number",
     );
   }
 }

@@ -34,7 +34,7 @@ async def whole_answer(
     ):
         if record and record.get("digest") != asked:
             raise ReplayDiverged(
-                f"the question {name!r} has changed since an earlier attempt asked it. A replay must ask "
+                f"the question {name!r} differs from what an earlier attempt asked. A replay must ask "
                 "exactly the same question. If the content can vary, compute it in a step"
             )
         if is_finished(record):

@@ -141,6 +141,7 @@ class ChildStream:
         return MusterError(
             f"the stream of the child task {self._child} {what}, so it cannot be relayed to this task's "
             "readers. To continue without that output, remove the `stream` option from task.call() and "
-            "retry this task",
+            "retry this task. To run the child again, retry with `from_step` (`from` in the REST API) set to "
+            "the call's step number",
             code,
         )
