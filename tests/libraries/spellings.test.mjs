@@ -128,7 +128,7 @@ describe("typed input in the libraries", { timeout: 300_000 }, () => {
     }
     await client.schedule("later", "unserved", "Go", { after_ms: 3_600_000, time_zone: "Asia/Tokyo" });
     const logged = warn.mock.calls.map((call) => call.arguments[0].split(" ", 2).join(" "));
-    assert.deepEqual(logged, ["s: task.tags.b", "r: use.b", "later: time_zone"]);
+    assert.deepEqual(logged, ["s: task.tags.b", "r: use.b", "later: `time_zone`"]);
   });
 });
 
