@@ -182,6 +182,7 @@ impl Task {
 
     /// Like [`Self::keep`], but saves the state under the given name.
     pub fn keep_named(&self, name: &str, state: impl Serialize) -> Result {
+        // A replay builds this text again, so rewording it could make a parked task diverge.
         let not_json = |error| Error::fatal(format!("a state must be JSON: {error}"));
         turn_states::keep(&self.0, name, serde_json::to_value(state).map_err(not_json)?)
     }

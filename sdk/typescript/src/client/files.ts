@@ -150,6 +150,7 @@ export function inlineBytes(url: string): Uint8Array<ArrayBuffer> {
   const body = percentDecoded(url.slice(comma + 1));
   const content = /base64$/i.test(url.slice(0, comma)) ? fromBase64(body) : body;
   if (comma < 0 || (content === "" && /[^\s=]/.test(body)))
+    // A replay builds this text again, so rewording it could make a parked task diverge.
     throw new InvalidRequest("the file's data: URL is malformed", "invalid_payload");
   return bytesOf(content);
 }

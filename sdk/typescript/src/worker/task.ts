@@ -593,6 +593,7 @@ export function taskOf(attempt: Attempt): WorkerTask<unknown> {
     step: (name: string | StepOptions, work: (...args: unknown[]) => unknown, ...args: unknown[]) => {
       const options = (isFields(name) ? name : { name }) as StepOptions;
       if (typeof work !== "function")
+        // A replay builds this text again, so rewording it could make a parked task diverge.
         throw new Fatal(`step "${options.name}" needs a function, not the result of calling it`);
       return awaitedLater<never>(step(attempt, options, attempt.transport.standIns?.get(options.name) ?? work, args));
     },

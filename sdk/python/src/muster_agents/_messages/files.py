@@ -155,6 +155,7 @@ def inline_bytes(url: str) -> bytes:
     body = unquote_to_bytes(encoded)
     content = _from_base64(body) if header.lower().endswith("base64") else body
     if not comma or (not content and body.strip(b"\t\n\r =")):
+        # A replay builds this text again, so rewording it could make a parked task diverge.
         raise InvalidRequest("the file's data: URL is malformed", "invalid_payload")
     return content
 

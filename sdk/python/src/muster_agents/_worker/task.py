@@ -615,6 +615,7 @@ async def run_step(
     """`run` decides in which thread the function is called."""
     step = name if isinstance(name, Step) else Step(name)
     if not callable(function):
+        # A replay builds this text again, so rewording it could make a parked task diverge.
         raise Fatal(f"step {step.name!r} needs a function and its arguments, not the result of calling it")
     # This also takes over the arguments of a function that is a partial itself.
     call = functools.partial(function, *args, **kwargs)

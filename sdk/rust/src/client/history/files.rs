@@ -191,6 +191,7 @@ pub fn note_of(part: &Value) -> String {
 
 /// The content of a `data:` URL, which is given without its scheme.
 pub fn inline_bytes(inline: &str) -> Result<Vec<u8>> {
+    // A replay builds this text again, so rewording it could make a parked task diverge.
     let malformed = || Error::coded("invalid_payload", "the file's data: URL is malformed");
     let (header, body) = inline.split_once(',').ok_or_else(malformed)?;
     let body: Vec<u8> = percent_decode_str(body).collect();
