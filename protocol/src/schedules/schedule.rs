@@ -47,8 +47,12 @@ impl Run {
 
     #[must_use]
     pub fn refused(due_at: Timestamp, refusal: &Refusal) -> Self {
-        let field = refusal.field.as_ref().map(|field| format!("{field}: ")).unwrap_or_default();
-        let reason = format!("{}: {field}{}", refusal.code.reason(), refusal.sentence());
+        // A run has no `field`, so its reason must name the field. Most messages already start with that name.
+        let refusal = match refusal.field.clone() {
+            Some(field) => refusal.clone().named(field),
+            None => refusal.clone(),
+        };
+        let reason = format!("{}: {}", refusal.code.reason(), refusal.sentence());
         Self::without_task(due_at, Outcome::Refused, reason)
     }
 }
