@@ -328,7 +328,7 @@ mod tests {
         ];
         for (config, name) in cases {
             let error = config.check().unwrap_err();
-            assert!(error.0.trim_start_matches('`').starts_with(name), "{error} does not begin with {name}");
+            assert!(error.0.starts_with(name), "{error} does not begin with {name}");
         }
         let allowed =
             ClusterConfig { listen: Some("0.0.0.0:1".into()), allow_plaintext: true, ..clustered() };
