@@ -67,8 +67,12 @@ fn read_with(uri: &Uri, limits: &Limits, known: &[&str], parse: Parse<'_>) -> Re
         Query::<Vec<(String, String)>>::try_from_uri(uri).map_err(|error| misfit(&error.body_text()))?;
     // No stored text contains NUL, and PostgreSQL rejects it.
     if let Some((name, _)) = sent.iter().find(|(name, value)| name.contains('\0') || value.contains('\0')) {
-        let (name, quote) = if name.contains('\0') { ("the query string", "") } else { (name.as_str(), "`") };
-        let refusal = Refusal::invalid(format!("{quote}{name}{quote} must not contain U+0000"));
+        let (name, message) = if name.contains('\0') {
+            ("the query string", "the query string must not contain U+0000".to_owned())
+        } else {
+            (name.as_str(), with_field_name(name, "must not contain U+0000"))
+        };
+        let refusal = Refusal::invalid(message);
         return Err(Refusal { field: Some(name.to_owned().into()), ..refusal });
     }
     let is_sent = |name: &str| sent.iter().any(|(sent, _)| sent == name);
@@ -143,7 +147,7 @@ fn no_pages(name: &str, known: &[&str]) -> Refusal {
         ("limit", "this list is not paginated. Pass a higher `limit`, or narrow the query")
     };
     let name = shortened(name);
-    let refusal = Refusal::invalid(format!("`{name}`: {hint}"));
+    let refusal = Refusal::invalid(with_field_name(&name, hint));
     Refusal { field: Some(name.into()), ..refusal }.with("did_you_mean", instead)
 }
 

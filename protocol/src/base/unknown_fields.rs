@@ -10,7 +10,7 @@ use serde::de::{DeserializeOwned, Deserializer, IntoDeserializer, Visitor};
 use serde::forward_to_deserialize_any;
 use serde_json::value::RawValue;
 
-use super::error_code::{ErrorCode, Refusal};
+use super::error_code::{ErrorCode, Refusal, with_field_name};
 use super::json::{Json, read_object};
 use super::spelling::{meant, meant_in_body};
 
@@ -269,7 +269,7 @@ pub fn sent_instead(refusal: Refusal, unread: &[String]) -> Refusal {
 /// The refusal for a misnamed field.
 #[must_use]
 pub fn did_you_mean(sent: &str, meant: &str) -> Refusal {
-    let message = format!("`{sent}`: unknown name; did you mean `{meant}`?");
+    let message = with_field_name(sent, &format!("unknown name; did you mean `{meant}`?"));
     let refusal = Refusal { field: Some(sent.to_owned().into()), ..Refusal::new(ErrorCode::InvalidPayload) };
     Refusal { message: Some(message), ..refusal }.with("did_you_mean", meant)
 }

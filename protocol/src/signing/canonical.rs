@@ -8,7 +8,7 @@ use std::fmt::Write;
 
 use serde_json::value::RawValue;
 
-use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::error_code::{ErrorCode, Refusal, with_field_name};
 use crate::base::json::{Fields, Json};
 
 /// Significant digits that a double always preserves.
@@ -77,7 +77,7 @@ fn refuse(place: &str, what: &str) -> Refusal {
     if told.len() < place.len() {
         told.push('…');
     }
-    let message = format!("`{told}`: {message}");
+    let message = with_field_name(&told, &message);
     Refusal { field: Some(told.into()), message: Some(message), ..ErrorCode::InvalidPayload.into() }
 }
 
@@ -191,7 +191,9 @@ mod tests {
         ] {
             let refusal = of(document).unwrap_err();
             assert_eq!(refusal.field.as_deref(), Some(place), "{document}");
-            assert!(refusal.message.unwrap().starts_with(&format!("`{place}`: ")));
+            let message = refusal.message.unwrap();
+            let starts = [format!("`{place}` is a duplicate key"), format!("`{place}`: the number")];
+            assert!(starts.iter().any(|start| message.starts_with(start)), "{message}");
         }
         let long = format!(r#"{{"{}":1e400}}"#, "ü".repeat(1_000));
         assert!(of(&long).unwrap_err().message.unwrap().len() < 400);

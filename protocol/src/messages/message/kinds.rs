@@ -5,7 +5,7 @@
 use serde_json::Value;
 
 use crate::base::amount::Amount;
-use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::error_code::{ErrorCode, Refusal, with_field_name};
 use crate::base::json::Json;
 use crate::base::spelling::is_spelling;
 use crate::base::unknown_fields::did_you_mean;
@@ -125,7 +125,7 @@ fn check_fields(value: &Value, fields: &[(&'static str, Form)]) -> Result<(), Re
 
 fn refuse(field: &str, wanted: &str) -> Refusal {
     let name = if field == "payload" { field.to_owned() } else { format!("payload.{field}") };
-    let message = format!("`{name}`: expected {wanted}");
+    let message = with_field_name(&name, &format!("expected {wanted}"));
     Refusal { field: Some(name.into()), message: Some(message), ..ErrorCode::InvalidPayload.into() }
 }
 
