@@ -107,6 +107,16 @@ onNode("lines of chunks", ["limits.streams_per_credential_max=3"], (world) => {
     assert.deepEqual(await contents(world.server, parties), ["a", "b", "c", "d"]);
   });
 
+  test("under the request's key, each line that has only a part is stored once", async () => {
+    const parties = await cast(world.server);
+    const options = { headers: { "idempotency-key": "answer" } };
+    const [a, b, d, e] = [..."abde"].map((text) => `${JSON.stringify({ part: { type: "text", text } })}\n`);
+    await send(world.server, parties, [a, b, line("c"), line(""), d], options);
+    const again = await send(world.server, parties, [line(""), a, b, line("c"), d, e, line("")], options);
+    assert.deepEqual(await contents(world.server, parties), [..."abcde"]);
+    assert.deepEqual(again.data, { accepted: 7, seq: 5 });
+  });
+
   test("a body without chunks is authorised like any other", async () => {
     const parties = await cast(world.server);
     await world.server.emit(parties.task, parties.provider, "a");

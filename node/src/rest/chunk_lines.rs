@@ -94,8 +94,8 @@ impl FromRequest<Arc<App>> for LinesBody {
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/chunks",
     request_body(content = String, content_type = "application/x-ndjson", description = "A `ChunkRequest` on each line."),
     params(("id" = TaskId, Path, description = "The task."), LineDefaults,
-        ("x-idempotency-key" = Option<String>, Header, description = "A unique key that makes it safe to resend the request from its first line. The Nth non-empty \
-            chunk gets the key `KEY:N`, unless the chunk specifies a key.")),
+        ("x-idempotency-key" = Option<String>, Header, description = "A unique key that makes it safe to resend the request from its first line. The Nth chunk with \
+            non-empty `content` gets the key `KEY:N`, unless the chunk specifies a key.")),
     responses((status = 202, body = Envelope<EmittedLines>, description = "All chunks are on disk."), Refusals))]
 pub async fn emit_chunks(
     app: State,
@@ -128,7 +128,7 @@ pub async fn emit_chunks(
         unread,
         upload,
         done: EmittedLines::default(),
-        with_content: 0,
+        position: Position::default(),
         large: None,
         in_flight: Vec::new(),
     };
@@ -174,6 +174,35 @@ type Stopped = (u64, Refusal);
 /// The tenant's shares that a large line holds while it arrives, and the line's deadline.
 type LargeLine = ([Share<Tenant>; 2], Pin<Box<Sleep>>);
 
+/// The position of a chunk in its request. Blank lines and empty chunks do not count, because they keep a request
+/// alive, and a repeated request has them in other places.
+#[derive(Default)]
+struct Position {
+    /// The number of chunks so far whose `content` was not empty.
+    contents: u64,
+    /// The number of chunks that have needed a key since `contents` changed. A chunk may have only a `part`.
+    keys: u64,
+}
+
+impl Position {
+    fn advance(&mut self, chunk: &ChunkRequest) {
+        let has_content = chunk.content.as_ref().is_some_and(|content| !content.is_empty());
+        if has_content {
+            *self = Self { contents: self.contents + 1, keys: 0 };
+        }
+        self.keys += u64::from((has_content || chunk.part.is_some()) && chunk.idempotency_key.is_none());
+    }
+
+    /// Older nodes count only `contents`. Every chunk that they store has the same key here, so a request that is
+    /// resent during an upgrade repeats nothing.
+    fn key(&self, request_key: &str) -> String {
+        match self.keys {
+            0 | 1 => format!("{request_key}:{}", self.contents),
+            keys => format!("{request_key}:{}.{keys}", self.contents),
+        }
+    }
+}
+
 struct Emitter<'a> {
     app: &'a App,
     principal: Principal,
@@ -183,8 +212,7 @@ struct Emitter<'a> {
     unread: IgnoredFields,
     upload: Arc<Upload>,
     done: EmittedLines,
-    /// Lines so far whose content was not empty.
-    with_content: u64,
+    position: Position,
     large: Option<LargeLine>,
     in_flight: Vec<(u64, oneshot::Receiver<Result<u64, Refusal>>)>,
 }
@@ -260,10 +288,8 @@ impl Emitter<'_> {
         let (core, task) = (&self.app.core, self.upload.task);
         let stopped = |refusal| (number, refusal);
         let chunk = self.parse(line).map_err(stopped)?;
-        // The key counts chunks with content, not lines: blank lines and empty chunks keep a request alive, and a
-        // repeated request has them in other places.
-        self.with_content += u64::from(chunk.content.as_ref().is_some_and(|content| !content.is_empty()));
-        let key = self.key.as_ref().map(|key| format!("{key}:{}", self.with_content));
+        self.position.advance(&chunk);
+        let key = self.key.as_ref().map(|key| self.position.key(key));
         if self.in_flight.len() == IN_FLIGHT_MAX {
             self.settle().await?;
         }
