@@ -179,4 +179,24 @@ describe("a conversation", () => {
     const open = await contractor.ok(worker.agent, `POST /${child.id}/answers`, answers("bill", true));
     assert.deepEqual(open.questions, [questions[1]]);
   });
+
+  for (const isOwn of [true, false]) {
+    test(`simultaneous messages answer a child's staff question only for its owner (own: ${isOwn})`, async () => {
+      const contractor = await world.fleet();
+      const buyer = isOwn ? contractor : await world.fleet();
+      const worker = await contractor.worker({ slots: 2 });
+      const root = await buyer.give({ capability: contractor.capability, audience: "anybody" });
+      await worker.next();
+      const child = await worker.push("task.create", { capability: contractor.capability, parent_task_id: root.id });
+      const questions = [{ id: "name", kind: "input" }, { id: "sum", kind: "input", to: "owner" }, approval("last")];
+      await act(worker, "release", await worker.next(), { questions });
+      const send = () => buyer.ok(buyer.client, `POST /${root.id}/messages`, { content: "900" });
+      await Promise.all(Array.from({ length: 8 }, send));
+      const open = await buyer.ok(buyer.owner, `POST /${root.id}/answers`, answers(`${child.id}:last`, true));
+      assert.deepEqual(
+        open.questions.map(({ id }) => id),
+        isOwn ? [] : [`${child.id}:sum`],
+      );
+    });
+  }
 });

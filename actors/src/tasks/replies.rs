@@ -7,7 +7,9 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::request::TurnInput;
 use muster_protocol::conversations::share::EndUserUsage;
 use muster_protocol::tasks::lifecycle::event::Event;
-use muster_protocol::tasks::record::questions::{AnswersRequest, OpenQuestions, Respondent, asking_task};
+use muster_protocol::tasks::record::questions::{
+    AnswersRequest, Authority, OpenQuestions, Respondent, asking_task,
+};
 use muster_protocol::tasks::record::terms::SenderTerms;
 use muster_protocol::tasks::record::waits::NOT_OPEN;
 use muster_protocol::tasks::record::{Note, Task};
@@ -101,6 +103,22 @@ impl Replies {
         Ok(requester.respondent())
     }
 
+    /// Checks every open question that a message could answer, because another request may answer the first one.
+    async fn authority_of(&self, requester: Requester<'_>, task: &Task) -> Result<Authority, Refusal> {
+        let mut authority = Authority { respondent: requester.respondent(), forwarded: Vec::new() };
+        let Some(record) = &task.queue else { return Ok(authority) };
+        let questions: Vec<_> = record.waits.text_questions().collect();
+        for question in questions {
+            if question.admits(authority.respondent)
+                && !authority.may_answer(question)
+                && self.respondent_to(requester, task, &[question.id.as_str()]).await? == Respondent::Owner
+            {
+                authority.forwarded.push(question.id.clone());
+            }
+        }
+        Ok(authority)
+    }
+
     /// Writes to a task's other parties. A client's message also answers an `input` question, or steers a turn.
     pub async fn send_message(
         &self,
@@ -134,16 +152,12 @@ impl Replies {
             return self.notes.add(&task, requester.agent(), user, content).await;
         }
         let note = self.notes.new_note(requester.agent(), user, content)?;
-        let first = waits.and_then(|waits| waits.text_questions().next());
-        let respondent = match first {
-            Some(question) => self.respondent_to(requester, &task, &[question.id.as_str()]).await?,
-            None => requester.respondent(),
-        };
+        let authority = self.authority_of(requester, &task).await?;
         let terms =
             if let Requester::EndUser(user) = requester { user.terms()? } else { SenderTerms::default() };
         // The turn that the message may become cannot be refused later.
         terms.tags.iter().try_for_each(|tags| task.backend_tags().with(tags).check("tags"))?;
-        let event = Event::Message(Box::new(note.clone()), respondent, Box::new(terms));
+        let event = Event::Message(Box::new(note.clone()), authority, Box::new(terms));
         let task = task_of(self.queues.calls.apply_and_show(id, event).await?)?;
         self.notes.notify_note(&task, &note).await?;
         Ok(note)

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::*;
 use crate::conversations::fixture::*;
 use crate::tasks::lifecycle::event::{Act, Event};
-use crate::tasks::record::questions::Respondent;
+use crate::tasks::record::questions::{Authority, Respondent};
 use crate::tasks::record::terms::SenderTerms;
 
 const MESSAGES: [&str; 3] = ["taken", "left", "too"];
@@ -31,7 +31,8 @@ fn follow_up_by(sender: &SenderTerms, task: Task, taken: &[u8], funds: &mut i64)
             content: content.into(),
             inserted_at: Timestamp::default(),
         };
-        apply(&mut job, Event::Message(Box::new(note), Respondent::Client, Box::new(sender.clone())));
+        let by = Authority { respondent: Respondent::Client, forwarded: Vec::new() };
+        apply(&mut job, Event::Message(Box::new(note), by, Box::new(sender.clone())));
     }
     let parts =
         taken.iter().map(|place| Part::new(PartKind::Message).with("id", &message_id(*place))).collect();

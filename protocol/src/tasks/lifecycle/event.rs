@@ -17,7 +17,7 @@ use crate::tasks::events::event::{AwaitedEvents, NewEvent};
 use crate::tasks::record::amounts::Amounts;
 use crate::tasks::record::budget::Asked;
 use crate::tasks::record::progress::Percent;
-use crate::tasks::record::questions::{Answer, AnsweredBy, AnswersRequest, Question, Respondent};
+use crate::tasks::record::questions::{Answer, AnsweredBy, AnswersRequest, Authority, Question, Respondent};
 use crate::tasks::record::terms::{Lane, SenderTerms};
 use crate::tasks::record::{Ending, Note};
 
@@ -254,7 +254,7 @@ pub enum Event {
     /// The client answers questions.
     Answers(Box<AnswersRequest>, Respondent),
     /// The client writes to a turn, or to a task with questions.
-    Message(Box<Note>, Respondent, Box<SenderTerms>),
+    Message(Box<Note>, Authority, Box<SenderTerms>),
     /// The worker creates a child, which is one of the same batch's new jobs.
     AddChild {
         child: TaskId,

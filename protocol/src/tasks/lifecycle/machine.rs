@@ -165,7 +165,7 @@ impl Step<'_> {
                 self.effects.push(Effect::Reassigned { provider, by });
             }
             (Event::Answers(request, by), _) => self.answer(request, *by)?,
-            (Event::Message(note, by, terms), _) => self.take_message(note, *by, terms),
+            (Event::Message(note, by, terms), _) => self.take_message(note, by, terms),
             (&Event::AddChild { child, by, delay_ms }, _) => self.add_child(child, by, delay_ms)?,
             (&Event::AddRetriedChild(child), _) if !status.is_final() => self.work.children.push(child),
             (Event::Signal(signal), _) if !status.is_final() => self.take_signal(signal),

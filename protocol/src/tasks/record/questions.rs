@@ -38,6 +38,24 @@ pub enum Respondent {
     Owner,
 }
 
+/// Says which questions the sender of a message may answer. A message names no question, and the open questions can
+/// change between the access check and the transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Authority {
+    /// The sender's role in the task that receives the message.
+    pub respondent: Respondent,
+    /// The ids of the descendants' questions to which this role was found to apply too.
+    pub forwarded: Vec<String>,
+}
+
+impl Authority {
+    #[must_use]
+    pub fn may_answer(&self, question: &Question) -> bool {
+        let has_role = question.task_id.is_none() || self.forwarded.contains(&question.id);
+        question.admits(if has_role { self.respondent } else { Respondent::Client })
+    }
+}
+
 /// A question of a task's worker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]

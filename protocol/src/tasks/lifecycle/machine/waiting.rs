@@ -13,7 +13,7 @@ use crate::tasks::lifecycle::event::{Act, Effect, Reason, Signal, Wait};
 use crate::tasks::lifecycle::state::{Claim, Hold, Phase};
 use crate::tasks::record::budget::RuleQuestion;
 use crate::tasks::record::policy::DEADLINE_MS_DEFAULT;
-use crate::tasks::record::questions::{Answer, AnsweredBy, AnswersRequest, Question, Respondent};
+use crate::tasks::record::questions::{Answer, AnsweredBy, AnswersRequest, Authority, Question, Respondent};
 use crate::tasks::record::terms::{Lane, SenderTerms};
 use crate::tasks::record::waits::OpenQuestion;
 use crate::tasks::record::{Ending, Note, TaskStatus};
@@ -299,8 +299,8 @@ impl Step<'_> {
     }
 
     /// A client's message answers the first open `input` question, or else steers the worker.
-    pub(super) fn take_message(&mut self, note: &Note, by: Respondent, terms: &SenderTerms) {
-        let question = self.work.waits.text_questions().find(|question| question.admits(by));
+    pub(super) fn take_message(&mut self, note: &Note, by: &Authority, terms: &SenderTerms) {
+        let question = self.work.waits.text_questions().find(|question| by.may_answer(question));
         match question {
             Some(question) => {
                 let text = Json::of(&note.content);
