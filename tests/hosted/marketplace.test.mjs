@@ -115,6 +115,24 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     await becomes(early.seesOnline, false);
   });
 
+  test("a host that cannot read step records repeats no step, and still continues a task without steps", async (t) => {
+    const own = await World.ofTest(t);
+    const { api_key } = await own.server.ok("POST", `/api/v1/agents/${own.agent.id}/credentials`, {
+      key: own.agent.key,
+      body: { scopes: ["connect", "write"] },
+    });
+    own.agent = { ...own.agent, key: api_key };
+    const first = await own.host("provider.mjs");
+    const buyer = await customerOf(own);
+    const [paying, plain] = [await buyer.order({ how: "pay" }), await buyer.order({ how: "hang" })];
+    await until("both tasks hang", () => [paying, plain].every((task) => task.contents().includes("first")));
+    await first.kill();
+    const second = await own.host("provider.mjs");
+    assert.match((await buyer.outcome(paying, "failed")).error.message, /`read` scope/);
+    assert.doesNotMatch(second.logs, /^paid /m);
+    await buyer.outcome(plain, "completed");
+  });
+
   test("two hosts do each task once, and one goes on with the task that the other was killed in", async (t) => {
     const own = await World.ofTest(t);
     const hosts = [await own.host("provider.mjs"), await own.host("provider.mjs")];

@@ -21,6 +21,11 @@ export class Provider extends Agent {
     return { count: task.input.count };
   }
 
+  async pay(task) {
+    await task.step("pay", () => console.log(`paid ${task.id}`));
+    return this.hang(task);
+  }
+
   fail() {
     throw new Error("out of ink");
   }

@@ -11,6 +11,7 @@ import type { Instance } from "./instance.js";
 import type { Reply } from "./reply.js";
 import { awaitRecords, TaskTransport } from "./task-transport.js";
 import { Attempt } from "../worker/attempt.js";
+import { Fatal } from "../worker/errors.js";
 import type { RecordPage } from "../worker/outcomes.js";
 import { supervise } from "../worker/supervisor.js";
 import { outputOf, taskOf, type WorkerTask } from "../worker/task.js";
@@ -61,7 +62,7 @@ function sendChunk(attempt: Attempt, content: string, { kind, metadata }: ChunkO
 async function readSaved(
   instance: Instance,
   id: string,
-): Promise<Pick<Claim, "checkpoint" | "records"> & Pick<TaskView, "charged">> {
+): Promise<Pick<Claim, "checkpoint" | "records" | "recordsError"> & Pick<TaskView, "charged">> {
   const api = instance.services.api();
   try {
     const { checkpoint, charged = "0" } = await api.request<Claim & TaskView>("GET", pathOf("tasks", id));
@@ -69,8 +70,11 @@ async function readSaved(
     return { checkpoint, charged, records: await api.request<RecordPage>("GET", `${pathOf("tasks", id)}/records`) };
   } catch (error) {
     if (error instanceof Unavailable) throw error;
-    // A host that only sends chunks needs neither REST nor the scope `read`.
-    return {};
+    // A host that only sends chunks needs neither REST nor the scope `read`, so only an operation fails.
+    const message =
+      "The task cannot continue, because the host could not read its finished steps. Check that the host's key has " +
+      `the \`read\` scope, and then retry the task. The request failed with: ${(error as Error).message}`;
+    return { recordsError: new Fatal(message) };
   }
 }
 

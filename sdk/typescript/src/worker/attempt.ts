@@ -95,6 +95,7 @@ export class Attempt {
   readonly #hasBudget: boolean;
   readonly #hasRoomUntil: number;
   readonly #isReplay: boolean;
+  readonly #recordsError: Error | undefined;
   #saved: Claim | undefined;
   #isLost = false;
   #isRefused = false;
@@ -119,6 +120,7 @@ export class Attempt {
     this.#hasBudget = claim.check_budget ?? false;
     this.#hasRoomUntil = claim.has_room ? performance.now() + HAS_ROOM_MS : 0;
     this.#isReplay = (claim.attempt ?? 1) > 1 || Boolean(claim.records);
+    this.#recordsError = claim.recordsError;
     this.outcomes = new Outcomes(this);
     this.replay = new Replay({}, claim.attempt ?? 1, serverClock((claim.task as { updated_at?: string }).updated_at));
     this.#saved = claim;
@@ -215,6 +217,10 @@ export class Attempt {
     const { replay } = this;
     const parent = within ?? this.scope();
     checkedName(operation.name);
+    if (this.#recordsError) {
+      this.failWith(this.#recordsError);
+      throw new Interrupted();
+    }
     if (this.isFailing && parent === replay.root) throw new Interrupted();
     const isAnchored = this.#isAnchored;
     const scope = replay.enter(parent, operation, isAnchored);

@@ -31,6 +31,8 @@ export interface Claim {
   last_seq: number;
   checkpoint?: { state: Checkpoint | null } | null | undefined;
   records?: RecordPage | undefined;
+  /** Set if the task may have records that could not be read. Any operation could then repeat finished work. */
+  recordsError?: Error;
   conversation?: string | undefined;
   check_budget?: boolean | undefined;
   has_room?: boolean | undefined;
