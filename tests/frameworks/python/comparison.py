@@ -123,6 +123,13 @@ class Comparison:
         world = self._worlds[task.conversation]
         return await world.pattern.on_muster(world, task)
 
+    def respondents(self, script, handler):
+        """Runs a turn and approves everything. Returns to whom each question was addressed."""
+        name, asked = uuid.uuid4().hex, []
+        self._worlds[name] = self.world_type(Pattern("respondents", script, None, handler))
+        self.server.run("agent", "one", conversation=name, answers=lambda it: asked.append(it["to"]) or True)
+        return asked
+
     def on_muster(self, pattern, crash_at=0):
         """`crash_at` counts the commits of all turns, from 1."""
         name = uuid.uuid4().hex

@@ -94,3 +94,38 @@ def test_each_run_of_a_node_has_one_idempotency_key_in_all_tries(bench):
     bench.use(handler)
     bench.turn()
     assert keys[0] == keys[1] != keys[2]
+
+
+def asking_twice():
+    def ask(_):
+        interrupt({"approve": "Refund?"})
+        interrupt("Really?")
+
+    return sequence(ask=ask).compile()
+
+
+@pytest.mark.parametrize("option", ["approver", "to"])
+def test_both_names_of_the_option_address_questions_to_the_approver(comparison, option):
+    async def handler(world, task):
+        await run(task, asking_twice(), **{option: "owner"})
+
+    assert comparison.respondents(None, handler) == ["owner", "owner"]
+
+
+def test_a_task_continues_if_an_older_library_ignored_its_approver(comparison):
+    async def handler(world, task):
+        await run(task, asking_twice(), approver="owner" if task.attempt > 1 else None)
+
+    assert comparison.respondents(None, handler) == ["client", "owner"]
+
+
+def test_a_subgraph_s_question_for_the_owner_never_reaches_the_client(bench):
+    async def handler(task):
+        async def inner(state):
+            return await run(task, asking_twice(), state, to="owner")
+
+        await run(task, sequence(inner=inner).compile(), approver=task.text)
+
+    bench.use(handler)
+    assert 'Pass approver="owner"' in str(bench.failure("client"))
+    bench.turn("owner", answers=[True, "Yes."])

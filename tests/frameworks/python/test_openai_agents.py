@@ -397,3 +397,18 @@ def test_a_withheld_answer_is_written_although_its_check_spent_the_budget(compar
 
 def test_the_stated_tokens_of_an_interrupted_answer_count(comparison):
     check_interrupted_answers(comparison, running(lambda _: Agent("a")))
+
+
+@pytest.mark.parametrize("own", [{}, {"approver": "client"}])
+def test_a_run_inside_a_tool_inherits_the_approver_unless_it_has_its_own(comparison, own):
+    def handler(world, task):
+        @function_tool
+        async def delegate():
+            inner = Agent("inner", instructions="inner", tools=[tool(world, "pay", needs_approval=True)])
+            return await run(task, inner, input="go", run_config=config(world), **own)
+
+        outer = Agent("outer", instructions="outer", tools=[delegate])
+        return run(task, outer, approver="owner", run_config=config(world))
+
+    script = by_agent(outer=in_turn(call("delegate")), inner=in_turn(call("pay")))
+    assert comparison.respondents(script, handler) == [own.get("approver", "owner")]

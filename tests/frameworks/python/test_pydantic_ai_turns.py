@@ -19,7 +19,7 @@ from pydantic_ai import (
 from pydantic_ai.capabilities import Hooks, Instrumentation
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
-from pydantic_ai_patterns import Chat, last_request, model, pattern, replies, tool
+from pydantic_ai_patterns import Chat, approved, last_request, model, pattern, replies, tool
 from scripted_model import Reply, call, say
 
 from muster_agents.pydantic_ai import run
@@ -223,3 +223,15 @@ def test_ten_times_the_turns_store_ten_times_the_bytes(comparison):
 
 def test_the_state_has_references_to_files_and_the_model_gets_those_within_the_budget(comparison):
     check_attachments(comparison, lambda world, task: run(task, Agent(model(world))))
+
+
+@pytest.mark.parametrize("own", [{}, {"approver": "client"}])
+def test_a_run_inside_a_tool_inherits_the_approver_unless_it_has_its_own(comparison, own):
+    def handler(world, task):
+        async def delegate():
+            return await run(task, Agent(model(world, "inner"), tools=[approved(world)]), prompt="go", **own)
+
+        return run(task, Agent(model(world), tools=[delegate]), approver="owner")
+
+    script = replies(call("delegate"), inner=[call("pay")])
+    assert comparison.respondents(script, handler) == [own.get("approver", "owner")]

@@ -1,11 +1,30 @@
 """Asks for the approval of a tool call."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import cast
 
 from .._attempt.attempt import Attempt
-from .._operations.questions import whole_answer
+from .._operations.questions import formerly_asked_client, whole_answer
 from .._shared.documents import Question
 from .._shared.values import without_none
+from .._worker.task import Respondent
+
+# The approver of the run that the caller is in. A run inside a tool inherits it.
+current_approver: ContextVar[Respondent] = ContextVar("muster_approver", default="client")
+
+
+@contextmanager
+def approving(approver: Respondent, *, was_ignored: bool) -> Iterator[None]:
+    """Sets the approver during a run. `was_ignored` means that older libraries asked the client instead."""
+    approver_token = current_approver.set(approver)
+    former_token = formerly_asked_client.set(was_ignored and approver != "client")
+    try:
+        yield
+    finally:
+        current_approver.reset(approver_token)
+        formerly_asked_client.reset(former_token)
 
 
 async def ask_approval(

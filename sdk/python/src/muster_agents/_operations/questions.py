@@ -1,5 +1,6 @@
 """Asks a task's client, and replays the answer."""
 
+from contextvars import ContextVar
 from typing import Any
 
 from .._attempt.attempt import Attempt
@@ -15,6 +16,9 @@ from .rivals import order_outcome, order_timer
 
 # Leaves room for a suffix within the server's 128.
 _QUESTION_ID_CHARS = 120
+
+# True in a run whose approver an older library ignored. A parked task must still replay the questions of that library.
+formerly_asked_client: ContextVar[bool] = ContextVar("muster_formerly_asked_client", default=False)
 
 
 async def ask(attempt: Attempt, id: str | None, question: Question, timeout: Duration | None) -> Any:
@@ -32,7 +36,8 @@ async def whole_answer(
         scope,
         record,
     ):
-        if record and record.get("digest") != asked:
+        former = digest({**question, "to": "client"}) if formerly_asked_client.get() else asked
+        if record and record.get("digest") not in (asked, former):
             raise ReplayDiverged(
                 f"the question {name!r} differs from what an earlier attempt asked. A replay must ask "
                 "exactly the same question. If the content can vary, compute it in a step"

@@ -5,14 +5,17 @@ from ._requirements import FRAMEWORK as _FRAMEWORK  # noqa: F401
 
 # isort: split
 import copy
+from contextvars import ContextVar
 from types import EllipsisType
 from typing import Any
 
 from langchain_core.runnables import RunnableConfig
+from langgraph.errors import GraphInterrupt
 from langgraph.pregel import Pregel
 from langgraph.types import Command
 
 from .._attempt.attempt import node_output
+from .._frameworks.approvals import approving, current_approver
 from .._frameworks.model_usage import Cost, ModelUsage, metering
 from .._operations.meters import exempt_from_budget
 from .._shared.errors import Fatal
@@ -30,6 +33,9 @@ __all__ = ["Graph", "ModelUsage", "run", "steering"]
 _OWN_OPTIONS = ("stream_mode", "subgraphs", "version")
 _TIME_TRAVEL = ("checkpoint_id", "checkpoint_ns", "checkpoint_map")
 
+# The outermost graph asks the questions of all its subgraphs.
+_graph_approver: ContextVar[Respondent] = ContextVar("muster_graph_approver", default="client")
+
 
 async def run(
     task: Task,
@@ -37,7 +43,8 @@ async def run(
     input: Any = None,
     config: RunnableConfig | None = None,
     *,
-    to: Respondent = "client",
+    approver: Respondent | None = None,
+    to: Respondent | None = None,
     memory: str | EllipsisType | None = ...,
     stream: bool = True,
     approvals: bool = True,
@@ -50,6 +57,9 @@ async def run(
     yet. Muster replaces the graph's checkpointer, and saves the graph state for the next turn. If several graphs share
     a conversation, keep their states separate by giving each a name, such as `memory="sales"`.
 
+    `approver` specifies who can answer the graph's interrupts. The default is `"client"`. If a tool of another agent
+    calls `run`, the default is that agent's approver. `to` is another name for `approver`.
+
     With `stream=False`, `run` writes the model's text to the task's stream only after the graph has finished.
 
     By default, each request from LangChain's `HumanInTheLoopMiddleware` becomes a yes-or-no approval. With
@@ -60,11 +70,12 @@ async def run(
     """
     config = config or {}
     _refuse_unsupported(graph, input, config, options)
+    if approver and to and approver != to:
+        raise Fatal("`approver` and `to` are two names for the same option of run(). Pass only one of them")
+    asked = approver or to or current_approver.get()
     if node_output.get():
-        # Inside another graph this is a subgraph, which that graph's checkpointer records.
-        given = {"messages": (await task.history()).openai()} if input is None else input
-        with metering(task._attempt, cost):
-            return await graph.ainvoke(given, config, **options)
+        with metering(task._attempt, cost), approving(asked, was_ignored=False):
+            return await _run_as_subgraph(task, graph, input, config, options)
 
     conversation = task._attempt.task.get("conversation_id")
     thread = str(_configurable(graph, config).get("thread_id") or conversation or task.id)
@@ -74,16 +85,35 @@ async def run(
     graph.checkpointer = saver
     kept = Memory(task, graph, input, memory)
     own = Run(task, graph, config, options, saver, View(stream), kept, Inbox(task._attempt))
-    questions = Questions(task, own.view, to, approvals)
+    questions = Questions(task, own.view, asked, approvals)
+    token = _graph_approver.set(asked)
     try:
-        with metering(task._attempt, cost):
+        with metering(task._attempt, cost), approving(asked, was_ignored=not to):
             result, state = await _run_to_end(own, ... if input is None else input, questions)
     except Exception as error:
         await own.memory.give_up(error)
         raise
+    finally:
+        _graph_approver.reset(token)
     await _show_withheld(task, own.view, result)
     own.memory.keep(saver, state)
     return result
+
+
+async def _run_as_subgraph(
+    task: Task, graph: Graph, input: Any, config: RunnableConfig, options: Object
+) -> Any:
+    """Runs a graph inside a node of another graph, whose checkpointer records it."""
+    given = {"messages": (await task.history()).openai()} if input is None else input
+    try:
+        return await graph.ainvoke(given, config, **options)
+    except GraphInterrupt:
+        if current_approver.get() == "owner" and _graph_approver.get() != "owner":
+            raise Fatal(
+                "a subgraph has a question for the owner, but the outer graph would send it to the client. "
+                'Pass approver="owner" when you run the outer graph'
+            ) from None
+        raise
 
 
 async def _show_withheld(task: Task, view: View, result: Any) -> None:
@@ -137,7 +167,7 @@ async def _run_to_end(run: Run, input: Any, questions: Questions) -> tuple[Any, 
         if stop is None:
             if not state.tasks:
                 return state.values, state.values
-            answers = {it.id: await questions.ask_plainly(it.value) for it in state.interrupts}
+            answers = {it.id: await questions.ask_as_before(it.value) for it in state.interrupts}
         else:
             # The state may still list an interrupt that has been answered.
             interrupts = {it.id: it for it in state.interrupts if it.id in stop["interrupts"]}

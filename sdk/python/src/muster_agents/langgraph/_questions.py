@@ -1,11 +1,12 @@
 """Asks the questions of a graph's interrupts, and gives the answers in the form that the graph expects."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from langgraph.types import Interrupt
 
 from .._frameworks.approvals import ask_approval, denial_message
+from .._operations.questions import formerly_asked_client
 from .._shared.encoding import checked_json
 from .._shared.values import Object, as_text
 from .._worker.task import Respondent, Task
@@ -32,6 +33,10 @@ class Questions:
                 return await self._decide(interrupt.id, request, call if self.view.is_open(call) else None)
             case value:
                 return await self.ask_plainly(value, interrupt.id, schema)
+
+    async def ask_as_before(self, value: Any) -> Any:
+        """Replays an older library's question. It has no id, so its record's key depends on whom it asked."""
+        return await replace(self, to="client" if formerly_asked_client.get() else self.to).ask_plainly(value)
 
     async def ask_plainly(self, value: Any, id: str | None = None, schema: Object | None = None) -> Any:
         match value:

@@ -22,6 +22,7 @@ from agents import (
 )
 from openai import OpenAIError
 
+from .._frameworks.approvals import approving, current_approver
 from .._frameworks.model_usage import Cost, ModelUsage, metering
 from .._frameworks.provider_errors import PERMANENT_CODES, causes_of, decide_retry
 from .._messages.files import File
@@ -50,7 +51,7 @@ async def run(
     task: Task,
     agent: Agent[Any],
     *,
-    approver: Respondent = "client",
+    approver: Respondent | None = None,
     input: str | list[TResponseInputItem] | None = None,
     memory: str | EllipsisType | None = ...,
     use_last_agent: bool = True,
@@ -69,7 +70,10 @@ async def run(
     One OpenAI agent can hand the conversation to another. By default, the next turn then starts with the agent that
     answered last. Pass `use_last_agent=False` to start every turn with the agent that you passed to `run`.
 
-    `approver` specifies who can approve tool calls. `cost` is a function that returns the cost of a model request.
+    `approver` specifies who can approve tool calls. The default is `"client"`. If a tool of another agent calls `run`,
+    the default is that agent's approver.
+
+    `cost` is a function that returns the cost of a model request.
     With `steering=True`, messages that the user sends while the task is running are added to the next model request.
     """
     options = {"context": task, **options}
@@ -83,9 +87,10 @@ async def run(
         memory = f"openai_agents:{agent.name}" if input is None else None
     if steps.began_in_checkpoint or steps.is_inside_step:
         memory = None
-    recorder = Recorder(steps, approver, config, steering=steering)
+    asked = approver or current_approver.get()
+    recorder = Recorder(steps, asked, config, steering=steering)
     try:
-        with metering(task._attempt, cost):
+        with metering(task._attempt, cost), approving(asked, was_ignored=not approver):
             return await _answer(recorder, agent, input, Memory(task, memory, agent), use_last_agent, options)
     except Exception as error:
         messages = [str(cause) for cause in causes_of(error) if isinstance(cause, ModelBehaviorError)]

@@ -24,6 +24,7 @@ from pydantic_ai.exceptions import (
     UserError,
 )
 
+from .._frameworks.approvals import approving, current_approver
 from .._frameworks.kept_files import KeptFiles
 from .._frameworks.model_usage import Cost, ModelUsage, metering
 from .._frameworks.provider_errors import decide_retry
@@ -64,7 +65,7 @@ async def run(
     task: Task,
     agent: Agent[Any, Output],
     *,
-    approver: Respondent = "client",
+    approver: Respondent | None = None,
     memory: str | EllipsisType | None = ...,
     prompt: str | Sequence[UserContent] | None = None,
     cost: Cost | None = None,
@@ -79,7 +80,10 @@ async def run(
     Muster saves the Pydantic AI agent's messages as its memory for the next turn. If several AI agents share a
     conversation, give each a separate memory by passing a name, such as `memory="sales"`.
 
-    `approver` specifies who can approve tool calls. `cost` is a function that returns the cost of a model request.
+    `approver` specifies who can approve tool calls. The default is `"client"`. If a tool of another agent calls `run`,
+    the default is that agent's approver.
+
+    `cost` is a function that returns the cost of a model request.
     With `steering=True`, messages that the user sends while the task is running are added to the next model request.
     """
     if "conversation" in options:
@@ -104,16 +108,21 @@ async def run(
 
     steps = Steps(task, [agent.name, memory, options.get("user_prompt")])
     view = View(steps, agent, options.get("output_type"), is_private=is_nested and has_own_input)
+    asked = approver or current_approver.get()
     options["capabilities"] += [
         RecordRun(steps),
         RecordModel(steps, view),
-        RecordTools(steps, view, approver),
+        RecordTools(steps, view, asked),
         RecordOutput(steps, view),
         *([Steering(steps)] if steering else []),
     ]
     token = _is_in_run.set(True)
     try:
-        with metering(task._attempt, cost), counted_by_steps(options) as counted:
+        with (
+            metering(task._attempt, cost),
+            approving(asked, was_ignored=not approver),
+            counted_by_steps(options) as counted,
+        ):
             result = await agent.run(**counted)
     except _FINAL_ERRORS as error:
         make_fatal(error)
