@@ -115,6 +115,16 @@ fn peers_see_that_a_node_drains_and_that_it_has_left() {
 }
 
 #[test]
+fn a_node_delivers_its_last_messages_before_it_leaves() {
+    let links = Links::new();
+    let (mut a, mut b) = (links.node("a", &["b"]), links.node("b", &[]));
+    both_up(&mut a, &mut b);
+    b.tell("send a 0 200 20000\nclose");
+    assert_eq!(a.messages(200), (0..200).collect::<Vec<_>>());
+    a.wait_for("down", "b");
+}
+
+#[test]
 fn a_node_that_has_stopped_is_suspect_then_gone_and_costs_little_memory() {
     let links = Links::new();
     let settings = |name: &str, peer: &str| -> Vec<String> { links.settings(name, &[peer]) };

@@ -399,8 +399,20 @@ impl Nodes {
         self.failed.cancelled().await;
     }
 
+    /// Waits until each peer has acknowledged the messages that were sent to it.
+    async fn flush(&self) {
+        for peer in self.all_peers() {
+            while peer.backlog() > 0 {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        }
+    }
+
     /// Sends goodbye frames and closes all links. The process cannot use the cluster afterwards.
     pub async fn close(&self) {
+        // A peer ignores every message from the goodbye on, and the last messages complete this node's handovers.
+        let _in_time =
+            tokio::time::timeout(Duration::from_millis(self.config.suspect_after_ms), self.flush()).await;
         self.has_left.store(true, Ordering::Relaxed);
         self.stop.cancel();
         for peer in self.all_peers() {
