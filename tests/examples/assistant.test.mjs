@@ -341,6 +341,7 @@ describe("in a browser, while workers and the node are killed", () => {
       Remind: "I will remind you.",
       Research: "sub-agents done",
     };
+    const researchTurn = gate.holdAt("chatting");
     for (const [suggestion, outcome] of Object.entries(outcomes)) {
       await press("Chats");
       await assertFits(page, "chats");
@@ -351,6 +352,9 @@ describe("in a browser, while workers and the node are killed", () => {
       await page.getByText(outcome).waitFor();
       await assertFits(page, suggestion.toLowerCase());
     }
+    // Muster would reject the cancellation while the turn that started the job is still running.
+    assert.equal(await page.getByRole("button", { name: "Cancel" }).count(), 0);
+    (await researchTurn)();
     await press("Cancel");
     await job("Research").getByText("Cancelled", { exact: true }).waitFor();
     await staff.getByRole("button", { name: "Approve" }).waitFor();

@@ -16,12 +16,20 @@ const JOB_TITLES: Record<string, string> = {
   start_research: "Research",
 };
 
-function Part({ client, part }: { client: UserClient; part: UIMessage["parts"][number] }): ReactNode {
+interface PartProps {
+  client: UserClient;
+  part: UIMessage["parts"][number];
+  hasTurnEnded: boolean;
+}
+
+function Part({ client, part, hasTurnEnded }: PartProps): ReactNode {
   if (part.type === "text") return <p>{part.text}</p>;
   if (part.type === "file") return <FileLink client={client} url={part.url} name={part.filename} />;
   if (!isToolUIPart(part) || part.state !== "output-available") return null;
   const title = JOB_TITLES[getToolName(part)];
-  return title && <Job client={client} title={title} id={(part.output as { job: string }).job} />;
+  return (
+    title && <Job client={client} title={title} id={(part.output as { job: string }).job} hasTurnEnded={hasTurnEnded} />
+  );
 }
 
 export function Chat({ client, id }: { client: UserClient; id: string }): ReactNode {
@@ -37,7 +45,12 @@ export function Chat({ client, id }: { client: UserClient; id: string }): ReactN
           {chat.messages.map((message) => (
             <article key={message.id} className={message.role}>
               {message.parts.map((part, index) => (
-                <Part key={index} client={client} part={part} />
+                <Part
+                  key={index}
+                  client={client}
+                  part={part}
+                  hasTurnEnded={!isBusy || message !== chat.messages.at(-1)}
+                />
               ))}
             </article>
           ))}

@@ -34,7 +34,15 @@ function PaymentLink({ part }: { part: Part }): ReactNode {
   );
 }
 
-export function Job({ client, id, title }: { client: UserClient; id: string; title: string }): ReactNode {
+interface JobProps {
+  client: UserClient;
+  id: string;
+  title: string;
+  /** An end user can cancel a job only after the turn that started the job has ended. */
+  hasTurnEnded: boolean;
+}
+
+export function Job({ client, id, title, hasTurnEnded }: JobProps): ReactNode {
   const { task, error, answer, cancel } = useTask(client, id);
   if (!task) return <section className="card job">{error?.message ?? title}</section>;
   const isOpen = task.status === "in_progress";
@@ -43,7 +51,7 @@ export function Job({ client, id, title }: { client: UserClient; id: string; tit
     <section className="card job" aria-label={title}>
       <div className="row">
         <b>{title}</b>
-        {task.children.length > 0 && isOpen && (
+        {task.children.length > 0 && isOpen && hasTurnEnded && (
           <button className="plain" onClick={() => void cancel().catch(report)}>
             Cancel
           </button>
