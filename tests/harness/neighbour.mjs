@@ -3,6 +3,7 @@
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { fileURLToPath } from "node:url";
+import { promised } from "./exact-times.mjs";
 import { FROM_AFAR } from "./greedy.mjs";
 import { modern, said } from "./mcp.mjs";
 import { Fleet } from "./queues.mjs";
@@ -41,7 +42,9 @@ async function prepare(server, open) {
 
 /** Works for `ms` on a new node beside a load of greedy.mjs. Gives the refusals, and each step with its time. */
 export async function beside(load, ms) {
-  const [server, open] = [await Server.start({ set: [FROM_AFAR] }), []];
+  // On a busy machine, an unoptimised node can spend longer than the default timeout on encoding large responses.
+  const set = [FROM_AFAR, `limits.handshake_timeout_ms=${promised(10_000)}`];
+  const [server, open] = [await Server.start({ set }), []];
   const { url, ws, port, adminToken } = server;
   try {
     const round = await prepare(server, open);
