@@ -19,8 +19,8 @@ x-node: &node
   read_only: true
   cap_drop: ["ALL"]
   security_opt: ["no-new-privileges:true"]
-  # More than drain.unready_ms and drain.timeout_ms together.
-  stop_grace_period: 40s
+  # More than drain.unready_ms and drain.timeout_ms together, plus 11 seconds to leave the cluster.
+  stop_grace_period: 45s
   depends_on:
     postgres:
       condition: service_healthy

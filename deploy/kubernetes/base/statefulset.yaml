@@ -17,8 +17,8 @@ spec:
       automountServiceAccountToken: false
       # A node needs none of these variables; those of a service called muster look like its settings.
       enableServiceLinks: false
-      # More than preStop, drain.unready_ms and drain.timeout_ms together.
-      terminationGracePeriodSeconds: 45
+      # More than preStop, drain.unready_ms and drain.timeout_ms together, plus 11 seconds to leave the cluster.
+      terminationGracePeriodSeconds: 50
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
