@@ -173,6 +173,7 @@ impl WorkerTable {
 
     pub fn stop_waiting(&mut self, worker: u64) {
         self.ending_waits.insert(worker);
+        self.planner.finish(worker);
     }
 
     /// Ends the requests whose wait is over, if there is no work for them or the store cannot say.

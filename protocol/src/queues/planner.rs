@@ -84,6 +84,8 @@ struct WorkerState {
     lanes: Vec<Lane>,
     free: usize,
     idle_since: u64,
+    /// The worker is a request whose wait is over. It gets its response when its current scan ends.
+    is_finishing: bool,
 }
 
 /// A node's workers and their lanes.
@@ -145,6 +147,11 @@ impl ScanPlanner {
     #[must_use]
     pub fn free(&self, worker: u64) -> usize {
         self.workers.get(&worker).map_or(0, |entry| entry.free)
+    }
+
+    /// Keeps polls from restarting a worker's scan. A scan that outlasts the poll interval would otherwise never end.
+    pub fn finish(&mut self, worker: u64) {
+        self.workers.entry(worker).and_modify(|entry| entry.is_finishing = true);
     }
 
     /// Whether all the worker's lanes were scanned to the end or to the skip limit.
@@ -211,9 +218,11 @@ impl ScanPlanner {
         let Some(state) = self.lanes.get_mut(&lane) else { return };
         let rows = state.skipped.values().map(|skipped| skipped.rows).max().unwrap_or(0);
         if now_ms >= state.skipped_since_ms + (rows as u64).min(SKIPPED_MS_MAX) {
-            state.skipped.clear();
+            let mut kept = std::mem::take(&mut state.skipped);
+            kept.retain(|worker, _| self.workers.get(worker).is_some_and(|entry| entry.is_finishing));
             state.skipped_since_ms = now_ms;
             self.hint(lane, position);
+            self.lanes.entry(lane).and_modify(|state| state.skipped = kept);
         }
     }
 
@@ -285,6 +294,28 @@ mod tests {
     use proptest::test_runner::RngSeed;
 
     use super::*;
+
+    #[test]
+    fn polls_restart_a_slow_scan_unless_its_request_has_stopped_waiting() {
+        for is_finishing in [false, true] {
+            let (mut planner, lane) = (ScanPlanner::default(), [1; 16]);
+            planner.register(0, vec![lane]);
+            planner.set_free(0, 1);
+            if is_finishing {
+                planner.finish(0);
+            }
+            // The lane has 50 rows for other workers. Each second has a poll, and a scan of ten rows.
+            for second in 1..=5 {
+                planner.polled(lane, 0, second * 1_000);
+                let scan = planner.plan().pop().unwrap();
+                let last = (scan.from.0.max(0) + 10, START.1);
+                let found =
+                    Scanned { last, left: Some(scan.from), unfit: 10, limited: 0, is_end: last.0 == 50 };
+                planner.scanned(&scan, found);
+            }
+            assert_eq!(planner.has_nothing_for(0), is_finishing);
+        }
+    }
 
     proptest! {
         #![proptest_config(ProptestConfig { cases: 1_000, rng_seed: RngSeed::Fixed(16), ..ProptestConfig::default() })]
