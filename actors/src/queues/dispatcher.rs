@@ -115,7 +115,7 @@ impl Dispatcher {
             Command::Register(worker, registration) => workers.register(worker, registration),
             Command::Ready(worker, demand) => workers.ready(worker, *demand),
             Command::Refresh(candidates) => workers.refresh(&candidates),
-            Command::StopWaiting(worker) => workers.stop_waiting(worker),
+            Command::StopWaiting(worker) => workers.planner.finish(worker),
             Command::Unregister(worker) => workers.unregister(worker, self.state.grace_until()),
             Command::Refused(worker, why) => workers.note_refusal(worker, &why),
             Command::Hint(lane, position) => workers.planner.hint(lane, position),

@@ -88,8 +88,6 @@ pub(super) struct WorkerTable {
     workers: HashMap<u64, Box<Registration>>,
     pub held: HashMap<TaskId, HeldClaim>,
     held_by_agent: HashMap<AgentId, usize>,
-    /// Requests whose wait is over, and that end once their lanes are scanned.
-    ending_waits: HashSet<u64>,
     pub events: VecDeque<(TaskId, Event, Reply<Answered>)>,
     pub renewals: HashMap<TaskId, Renewal>,
     /// Whether a batch is in flight, or has ended with an unknown outcome.
@@ -162,7 +160,6 @@ impl WorkerTable {
     /// Unregisters a worker. It may reconnect and resume its claims before `until`.
     pub fn unregister(&mut self, worker: u64, until: Timestamp) {
         self.planner.unregister(worker);
-        self.ending_waits.remove(&worker);
         for task in self.workers.remove(&worker).into_iter().flat_map(|registration| registration.held) {
             if let Some(held) = self.forget(task) {
                 let HeldClaim { heard_at, peak: load, .. } = held;
@@ -171,15 +168,10 @@ impl WorkerTable {
         }
     }
 
-    pub fn stop_waiting(&mut self, worker: u64) {
-        self.ending_waits.insert(worker);
-        self.planner.finish(worker);
-    }
-
     /// Ends the requests whose wait is over, if there is no work for them or the store cannot say.
     pub fn end_waits(&mut self, has_store_failed: bool, now: Timestamp) {
         let is_done = |worker: &u64| has_store_failed || self.planner.has_nothing_for(*worker);
-        let done: Vec<u64> = self.ending_waits.iter().copied().filter(is_done).collect();
+        let done: Vec<u64> = self.planner.finishing().filter(is_done).collect();
         for worker in done {
             self.unregister(worker, now);
         }

@@ -84,8 +84,6 @@ struct WorkerState {
     lanes: Vec<Lane>,
     free: usize,
     idle_since: u64,
-    /// The worker is a request whose wait is over. It gets its response when its current scan ends.
-    is_finishing: bool,
 }
 
 /// A node's workers and their lanes.
@@ -95,6 +93,8 @@ pub struct ScanPlanner {
     workers: HashMap<u64, WorkerState>,
     /// Lanes that may hold a job for some worker.
     active: HashSet<Lane>,
+    /// The requests whose wait is over. Each gets its response when its current scan ends.
+    finishing: HashSet<u64>,
     count: u64,
 }
 
@@ -103,19 +103,26 @@ impl ScanPlanner {
     pub fn register(&mut self, worker: u64, mut lanes: Vec<Lane>) {
         let before = self.workers.get(&worker).map_or(&[][..], |entry| &entry.lanes);
         let known: HashMap<Lane, i64> = before.iter().map(|lane| (*lane, self.floor(*lane))).collect();
-        self.unregister(worker);
+        self.leave_lanes(worker);
         lanes.sort_unstable();
         lanes.dedup();
         for lane in &lanes {
             let state = self.lanes.entry(*lane).or_default();
             state.workers += 1;
             state.floor.get_or_insert(known.get(lane).map_or(START, |position| (*position, START.1)));
+            // The lane no longer counts as empty, so its other workers need a scan even if this worker stays busy.
+            self.active.insert(*lane);
         }
         self.workers.insert(worker, WorkerState { lanes, ..WorkerState::default() });
     }
 
     /// Unregisters a worker.
     pub fn unregister(&mut self, worker: u64) {
+        self.finishing.remove(&worker);
+        self.leave_lanes(worker);
+    }
+
+    fn leave_lanes(&mut self, worker: u64) {
         self.set_free(worker, 0);
         for lane in self.workers.remove(&worker).into_iter().flat_map(|entry| entry.lanes) {
             let Some(state) = self.lanes.get_mut(&lane) else { continue };
@@ -149,9 +156,14 @@ impl ScanPlanner {
         self.workers.get(&worker).map_or(0, |entry| entry.free)
     }
 
-    /// Keeps polls from restarting a worker's scan. A scan that outlasts the poll interval would otherwise never end.
+    /// Keeps polls and new jobs from restarting a request's scan, which might otherwise never end on a busy lane.
     pub fn finish(&mut self, worker: u64) {
-        self.workers.entry(worker).and_modify(|entry| entry.is_finishing = true);
+        self.finishing.insert(worker);
+    }
+
+    /// The requests whose wait is over.
+    pub fn finishing(&self) -> impl Iterator<Item = u64> {
+        self.finishing.iter().copied()
     }
 
     /// Whether all the worker's lanes were scanned to the end or to the skip limit.
@@ -196,10 +208,9 @@ impl ScanPlanner {
         let Some(state) = self.lanes.get_mut(&lane) else { return };
         let place = (position, START.1);
         state.floor = Some(state.floor.map_or(place, |floor| floor.min(place)));
-        state
-            .skipped
-            .values_mut()
-            .for_each(|skipped| (skipped.until, skipped.is_end) = (skipped.until.min(place), false));
+        for (_, skipped) in state.skipped.iter_mut().filter(|(worker, _)| !self.finishing.contains(worker)) {
+            (skipped.until, skipped.is_end) = (skipped.until.min(place), false);
+        }
         self.active.insert(lane);
     }
 
@@ -218,11 +229,9 @@ impl ScanPlanner {
         let Some(state) = self.lanes.get_mut(&lane) else { return };
         let rows = state.skipped.values().map(|skipped| skipped.rows).max().unwrap_or(0);
         if now_ms >= state.skipped_since_ms + (rows as u64).min(SKIPPED_MS_MAX) {
-            let mut kept = std::mem::take(&mut state.skipped);
-            kept.retain(|worker, _| self.workers.get(worker).is_some_and(|entry| entry.is_finishing));
+            state.skipped.retain(|worker, _| self.finishing.contains(worker));
             state.skipped_since_ms = now_ms;
             self.hint(lane, position);
-            self.lanes.entry(lane).and_modify(|state| state.skipped = kept);
         }
     }
 
@@ -296,15 +305,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn polls_restart_a_slow_scan_unless_its_request_has_stopped_waiting() {
+    fn polls_and_new_jobs_restart_a_slow_scan_unless_its_request_has_stopped_waiting() {
         for is_finishing in [false, true] {
             let (mut planner, lane) = (ScanPlanner::default(), [1; 16]);
             planner.register(0, vec![lane]);
-            planner.set_free(0, 1);
             if is_finishing {
                 planner.finish(0);
             }
-            // The lane has 50 rows for other workers. Each second has a poll, and a scan of ten rows.
+            // A change to the agent's record registers the request again.
+            planner.register(0, vec![lane]);
+            planner.set_free(0, 1);
+            // The lane has 50 rows for other workers. Each second has a poll, a scan of ten rows and an urgent job.
             for second in 1..=5 {
                 planner.polled(lane, 0, second * 1_000);
                 let scan = planner.plan().pop().unwrap();
@@ -312,8 +323,26 @@ mod tests {
                 let found =
                     Scanned { last, left: Some(scan.from), unfit: 10, limited: 0, is_end: last.0 == 50 };
                 planner.scanned(&scan, found);
+                planner.hint(lane, 0);
             }
             assert_eq!(planner.has_nothing_for(0), is_finishing);
+        }
+    }
+
+    #[test]
+    fn a_busy_worker_that_joins_an_empty_lane_does_not_stall_a_waiting_request() {
+        let (mut planner, lane) = (ScanPlanner::default(), [1; 16]);
+        planner.register(0, vec![lane]);
+        planner.set_free(0, 1);
+        for busy_worker in 1..=2 {
+            planner.register(busy_worker, vec![lane]);
+            while let Some(scan) = planner.plan().pop() {
+                planner.scanned(
+                    &scan,
+                    Scanned { last: scan.from, left: None, unfit: 0, limited: 0, is_end: true },
+                );
+            }
+            assert!(planner.has_nothing_for(0));
         }
     }
 
