@@ -1,5 +1,6 @@
 //! Takes a client's answers and messages for an open task.
 
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -90,7 +91,9 @@ impl Replies {
             let mut open = task.questions().filter(|open| open.id == id);
             is_repeated || open.any(|open| open.task_id.is_none() || open.admits(Respondent::Client))
         };
-        for asking in questions.iter().filter(|id| !is_for_anybody(id)).filter_map(|id| asking_task(id)) {
+        let asking_tasks: HashSet<TaskId> =
+            questions.iter().filter(|id| !is_for_anybody(id)).filter_map(|id| asking_task(id)).collect();
+        for asking in asking_tasks {
             let asking = match self.context.store.task_without_input(asking).await {
                 Err(StoreError::NotFound) => continue,
                 found => found?,
@@ -107,13 +110,15 @@ impl Replies {
     async fn authority_of(&self, requester: Requester<'_>, task: &Task) -> Result<Authority, Refusal> {
         let mut authority = Authority { respondent: requester.respondent(), forwarded: Vec::new() };
         let Some(record) = &task.queue else { return Ok(authority) };
-        let questions: Vec<_> = record.waits.text_questions().collect();
-        for question in questions {
-            if question.admits(authority.respondent)
-                && !authority.may_answer(question)
-                && self.respondent_to(requester, task, &[question.id.as_str()]).await? == Respondent::Owner
-            {
-                authority.forwarded.push(question.id.clone());
+        let mut by_asking_task: HashMap<_, Vec<&str>> = HashMap::new();
+        for question in record.waits.text_questions() {
+            if question.admits(authority.respondent) && !authority.may_answer(question) {
+                by_asking_task.entry(asking_task(&question.id)).or_default().push(&question.id);
+            }
+        }
+        for questions in by_asking_task.into_values() {
+            if self.respondent_to(requester, task, &questions).await? == Respondent::Owner {
+                authority.forwarded.extend(questions.into_iter().map(str::to_owned));
             }
         }
         Ok(authority)
