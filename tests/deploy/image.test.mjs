@@ -7,7 +7,7 @@ import path from "node:path";
 import { after, before, describe, test } from "node:test";
 import { muster, scratch } from "../harness/cli.mjs";
 import { Server } from "../harness/server.mjs";
-import { configuration, deploy, root, run, text, yaml } from "./lib/files.mjs";
+import { configuration, deploy, LEAVE_MS, root, run, text, yaml } from "./lib/files.mjs";
 
 /** Instructions of a Dockerfile: { name, flags, words }; lists in JSON are taken as such. */
 function instructions(dockerfile) {
@@ -202,7 +202,7 @@ describe("compose", () => {
       ]);
       assert.ok(JSON.parse(environment.MUSTER_CLUSTER_PEERS).includes(environment.MUSTER_CLUSTER_ADVERTISE));
       assert.ok(
-        Number(environment.MUSTER_DRAIN_UNREADY_MS) + Number(environment.MUSTER_DRAIN_TIMEOUT_MS) <
+        Number(environment.MUSTER_DRAIN_UNREADY_MS) + Number(environment.MUSTER_DRAIN_TIMEOUT_MS) + LEAVE_MS <
           1_000 * Number.parseInt(grace, 10),
       );
     }

@@ -7,7 +7,7 @@ import path from "node:path";
 import { after, before, describe, test } from "node:test";
 import { scratch } from "../harness/cli.mjs";
 import { describeUnless } from "../harness/skips.mjs";
-import { configuration, deploy, documents, run, text, tool } from "./lib/files.mjs";
+import { configuration, deploy, documents, LEAVE_MS, run, text, tool } from "./lib/files.mjs";
 
 /** Kustomize 4.1 is the first with components; older ones come with older clients. */
 function whyNot() {
@@ -306,7 +306,7 @@ describeUnless(whyNot(), "the rendered manifests", () => {
         assert.equal(all.container.env.find((one) => one.name === "MUSTER_CONFIG").value, `${mounted}/muster.toml`);
         const going =
           all.container.lifecycle.preStop.sleep.seconds +
-          (settings["drain.unready_ms"] + settings["drain.timeout_ms"]) / 1_000;
+          (settings["drain.unready_ms"] + settings["drain.timeout_ms"] + LEAVE_MS) / 1_000;
         assert.ok(going < terminationGracePeriodSeconds, `${going} s of ${terminationGracePeriodSeconds} s`);
         // Variables that are made of services look like settings: a node passes over them, and needs none.
         assert.equal(enableServiceLinks, false);

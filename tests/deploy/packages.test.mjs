@@ -12,7 +12,7 @@ import { muster, scratch } from "../harness/cli.mjs";
 import { codeBlocks } from "../harness/manual.mjs";
 import { binary, PATIENCE_MS, until } from "../harness/server.mjs";
 import { describeUnless } from "../harness/skips.mjs";
-import { configuration, deploy, root, run, text } from "./lib/files.mjs";
+import { configuration, deploy, LEAVE_MS, root, run, text } from "./lib/files.mjs";
 
 const PACKAGE = path.join(root, "scripts/package");
 const NODE = "http://127.0.0.1:4000";
@@ -284,7 +284,9 @@ describeUnless(without, "the Debian package", () => {
     assert.ok(Number(/exposure level for muster.service: ([\d.]+)/.exec(report)[1]) <= 1.5, report);
     const { settings } = await configuration({ file: path.join(deploy, "packages/debian/muster.toml") });
     assert.ok(Number(value("LimitNOFILE")) > settings["limits.connections_max"]);
-    assert.ok(Number(value("TimeoutStopSec")) * 1_000 > settings["drain.unready_ms"] + settings["drain.timeout_ms"]);
+    assert.ok(
+      Number(value("TimeoutStopSec")) * 1_000 > settings["drain.unready_ms"] + settings["drain.timeout_ms"] + LEAVE_MS,
+    );
   });
 
   test("the unit's command serves and drains within the unit's restrictions", async () => {

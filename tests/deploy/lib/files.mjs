@@ -29,6 +29,9 @@ export function documents(yaml) {
 
 export const yaml = (content) => documents(content)[0];
 
+/** The longest time that a drained node needs to leave its cluster, as deploy/README.md states it. */
+export const LEAVE_MS = 11_000;
+
 /** What `muster config` makes of a file and variables: { stdout } with every setting, or a refusal. */
 export async function configuration({ file, env = {} } = {}) {
   const { code, stdout, stderr } = await muster(["config", ...(file ? ["--config", file] : [])], { env });

@@ -410,7 +410,7 @@ impl Nodes {
 
     /// Sends goodbye frames and closes all links. The process cannot use the cluster afterwards.
     pub async fn close(&self) {
-        // A peer ignores every message from the goodbye on, and the last messages complete this node's handovers.
+        // A peer ignores messages in or after the goodbye frame, and the last messages complete this node's handovers.
         let _in_time =
             tokio::time::timeout(Duration::from_millis(self.config.suspect_after_ms), self.flush()).await;
         self.has_left.store(true, Ordering::Relaxed);
