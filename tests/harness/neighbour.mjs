@@ -43,8 +43,8 @@ async function prepare(server, open) {
 /** Works for `ms` on a new node beside a load of greedy.mjs. Gives the refusals, and each step with its time. */
 export async function beside(load, ms) {
   // On a busy machine, an unoptimised node can spend longer than the default timeout on encoding large responses.
-  const set = [FROM_AFAR, `limits.handshake_timeout_ms=${promised(10_000)}`];
-  const [server, open] = [await Server.start({ set }), []];
+  const timeout = load === "large answers by MCP" ? [`limits.handshake_timeout_ms=${promised(10_000)}`] : [];
+  const [server, open] = [await Server.start({ set: [FROM_AFAR, ...timeout] }), []];
   const { url, ws, port, adminToken } = server;
   try {
     const round = await prepare(server, open);
