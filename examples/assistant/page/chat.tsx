@@ -19,17 +19,15 @@ const JOB_TITLES: Record<string, string> = {
 interface PartProps {
   client: UserClient;
   part: UIMessage["parts"][number];
-  hasTurnEnded: boolean;
+  turnId: string;
 }
 
-function Part({ client, part, hasTurnEnded }: PartProps): ReactNode {
+function Part({ client, part, turnId }: PartProps): ReactNode {
   if (part.type === "text") return <p>{part.text}</p>;
   if (part.type === "file") return <FileLink client={client} url={part.url} name={part.filename} />;
   if (!isToolUIPart(part) || part.state !== "output-available") return null;
   const title = JOB_TITLES[getToolName(part)];
-  return (
-    title && <Job client={client} title={title} id={(part.output as { job: string }).job} hasTurnEnded={hasTurnEnded} />
-  );
+  return title && <Job client={client} title={title} id={(part.output as { job: string }).job} turnId={turnId} />;
 }
 
 export function Chat({ client, id }: { client: UserClient; id: string }): ReactNode {
@@ -45,12 +43,7 @@ export function Chat({ client, id }: { client: UserClient; id: string }): ReactN
           {chat.messages.map((message) => (
             <article key={message.id} className={message.role}>
               {message.parts.map((part, index) => (
-                <Part
-                  key={index}
-                  client={client}
-                  part={part}
-                  hasTurnEnded={!isBusy || message !== chat.messages.at(-1)}
-                />
+                <Part key={index} client={client} part={part} turnId={message.id} />
               ))}
             </article>
           ))}

@@ -1,7 +1,7 @@
 // The card of a background job, which shows the job's progress, questions and result.
 
 import { type ChildProgress, type Part, type TaskStatus, type UserClient, useTask } from "muster-agents/react";
-import type { ReactNode } from "react";
+import { type ReactNode, useState } from "react";
 import { report } from "./backend.ts";
 import { FileLink } from "./file.tsx";
 
@@ -34,15 +34,37 @@ function PaymentLink({ part }: { part: Part }): ReactNode {
   );
 }
 
+interface CancelButtonProps {
+  client: UserClient;
+  turnId: string;
+  cancel: () => Promise<unknown>;
+}
+
+/** An end user can cancel a job only after the turn that started the job has ended. */
+function CancelButton({ client, turnId, cancel }: CancelButtonProps): ReactNode {
+  const [hasTurnEnded, setHasTurnEnded] = useState(false);
+  // The hook also reads the turn's descendants, so the button stops watching as soon as it can.
+  const { task: turn, error, isReconnecting } = useTask(client, hasTurnEnded ? null : turnId);
+  // A job can outlive the record of its turn, so a turn that cannot be read does not hide the button.
+  const mayBeRunning = turn ? turn.status === "pending" || turn.status === "in_progress" : !error || isReconnecting;
+  if (!hasTurnEnded && !mayBeRunning) setHasTurnEnded(true);
+  if (!hasTurnEnded) return null;
+  return (
+    <button className="plain" onClick={() => void cancel().catch(report)}>
+      Cancel
+    </button>
+  );
+}
+
 interface JobProps {
   client: UserClient;
   id: string;
   title: string;
-  /** An end user can cancel a job only after the turn that started the job has ended. */
-  hasTurnEnded: boolean;
+  /** The turn that started the job. An assistant message has the id of its turn. */
+  turnId: string;
 }
 
-export function Job({ client, id, title, hasTurnEnded }: JobProps): ReactNode {
+export function Job({ client, id, title, turnId }: JobProps): ReactNode {
   const { task, error, answer, cancel } = useTask(client, id);
   if (!task) return <section className="card job">{error?.message ?? title}</section>;
   const isOpen = task.status === "in_progress";
@@ -51,11 +73,7 @@ export function Job({ client, id, title, hasTurnEnded }: JobProps): ReactNode {
     <section className="card job" aria-label={title}>
       <div className="row">
         <b>{title}</b>
-        {task.children.length > 0 && isOpen && hasTurnEnded && (
-          <button className="plain" onClick={() => void cancel().catch(report)}>
-            Cancel
-          </button>
-        )}
+        {task.children.length > 0 && isOpen && <CancelButton client={client} turnId={turnId} cancel={cancel} />}
         <span className={`status ${task.status}`}>{STATES[task.status]}</span>
       </div>
       {task.children.length > 0 && <SubAgents tasks={task.children} />}
