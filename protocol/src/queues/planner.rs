@@ -11,6 +11,8 @@ const LANES_MAX: usize = 16;
 const ROWS_MAX: usize = 256;
 /// Maximum rows skipped per lane for a request whose wait is over.
 const WALK_MAX: usize = 5_000;
+/// How many batches a request whose wait is over still reacts to new jobs, which its own scan may have unblocked.
+const GRACE_BATCHES: u64 = 8;
 /// Maximum time before skipped rows are rescanned.
 const SKIPPED_MS_MAX: u64 = 60_000;
 
@@ -71,9 +73,21 @@ struct LaneState {
     served: u64,
     /// The rows that the last scan has moved to wait lanes. More of them are likely to follow.
     limited: usize,
+    /// An overdue request leads only every second scan, so that the workers behind it are still served.
+    is_turn_of_overdue: bool,
 }
 
 impl LaneState {
+    /// The position from which a worker needs the lane to be scanned.
+    fn start_for(&self, worker: u64) -> Place {
+        self.skipped.get(&worker).map(|skipped| skipped.until).max(self.floor).unwrap_or(START)
+    }
+
+    /// Whether a request whose wait is over still needs a scan of this lane.
+    fn delays(&self, worker: u64) -> bool {
+        self.may_have_for(worker) && self.skipped.get(&worker).is_none_or(|skipped| skipped.rows < WALK_MAX)
+    }
+
     fn may_have_for(&self, worker: u64) -> bool {
         self.floor.is_some() && !self.skipped.get(&worker).is_some_and(|skipped| skipped.is_end)
     }
@@ -86,6 +100,17 @@ struct WorkerState {
     idle_since: u64,
 }
 
+/// The requests whose wait is over, and the number of batches that were planned since.
+#[derive(Debug, Default)]
+struct Finishing(HashMap<u64, u64>);
+
+impl Finishing {
+    /// Nothing restarts the scan of an overdue request, because that scan might otherwise never end on a busy lane.
+    fn is_overdue(&self, worker: u64) -> bool {
+        self.0.get(&worker).is_some_and(|batches| *batches > GRACE_BATCHES)
+    }
+}
+
 /// A node's workers and their lanes.
 #[derive(Debug, Default)]
 pub struct ScanPlanner {
@@ -93,8 +118,7 @@ pub struct ScanPlanner {
     workers: HashMap<u64, WorkerState>,
     /// Lanes that may hold a job for some worker.
     active: HashSet<Lane>,
-    /// The requests whose wait is over. Each gets its response when its current scan ends.
-    finishing: HashSet<u64>,
+    finishing: Finishing,
     count: u64,
 }
 
@@ -118,7 +142,7 @@ impl ScanPlanner {
 
     /// Unregisters a worker.
     pub fn unregister(&mut self, worker: u64) {
-        self.finishing.remove(&worker);
+        self.finishing.0.remove(&worker);
         self.leave_lanes(worker);
     }
 
@@ -156,24 +180,21 @@ impl ScanPlanner {
         self.workers.get(&worker).map_or(0, |entry| entry.free)
     }
 
-    /// Keeps polls and new jobs from restarting a request's scan, which might otherwise never end on a busy lane.
+    /// Notes that a request's wait is over. The request gets its response once its lanes are scanned.
     pub fn finish(&mut self, worker: u64) {
-        self.finishing.insert(worker);
+        self.finishing.0.insert(worker, 0);
     }
 
     /// The requests whose wait is over.
     pub fn finishing(&self) -> impl Iterator<Item = u64> {
-        self.finishing.iter().copied()
+        self.finishing.0.keys().copied()
     }
 
     /// Whether all the worker's lanes were scanned to the end or to the skip limit.
     #[must_use]
     pub fn has_nothing_for(&self, worker: u64) -> bool {
         let lanes = self.workers.get(&worker).into_iter().flat_map(|entry| &entry.lanes);
-        !lanes.filter_map(|lane| self.lanes.get(lane)).any(|state| {
-            state.may_have_for(worker)
-                && state.skipped.get(&worker).is_none_or(|skipped| skipped.rows < WALK_MAX)
-        })
+        !lanes.filter_map(|lane| self.lanes.get(lane)).any(|state| state.delays(worker))
     }
 
     /// A position below which the lane holds no job, as far as hints and polls have shown.
@@ -194,7 +215,10 @@ impl ScanPlanner {
     #[must_use]
     pub fn idle_workers(&self, lane: Lane, count: usize) -> Vec<u64> {
         let Some(state) = self.lanes.get(&lane) else { return Vec::new() };
-        state.idle.values().copied().filter(|worker| !state.may_have_for(*worker)).take(count).collect()
+        // An overdue request may have ignored a job that comes before the new ones.
+        let is_up_to_date =
+            |worker: &u64| !state.may_have_for(*worker) && !self.finishing.is_overdue(*worker);
+        state.idle.values().copied().filter(is_up_to_date).take(count).collect()
     }
 
     /// The lanes that have workers.
@@ -208,7 +232,9 @@ impl ScanPlanner {
         let Some(state) = self.lanes.get_mut(&lane) else { return };
         let place = (position, START.1);
         state.floor = Some(state.floor.map_or(place, |floor| floor.min(place)));
-        for (_, skipped) in state.skipped.iter_mut().filter(|(worker, _)| !self.finishing.contains(worker)) {
+        for (_, skipped) in
+            state.skipped.iter_mut().filter(|(worker, _)| !self.finishing.is_overdue(**worker))
+        {
             (skipped.until, skipped.is_end) = (skipped.until.min(place), false);
         }
         self.active.insert(lane);
@@ -229,7 +255,7 @@ impl ScanPlanner {
         let Some(state) = self.lanes.get_mut(&lane) else { return };
         let rows = state.skipped.values().map(|skipped| skipped.rows).max().unwrap_or(0);
         if now_ms >= state.skipped_since_ms + (rows as u64).min(SKIPPED_MS_MAX) {
-            state.skipped.retain(|worker, _| self.finishing.contains(worker));
+            state.skipped.retain(|worker, _| self.finishing.is_overdue(*worker));
             state.skipped_since_ms = now_ms;
             self.hint(lane, position);
         }
@@ -237,32 +263,37 @@ impl ScanPlanner {
 
     /// The scans to run now. Lanes are served round-robin.
     pub fn plan(&mut self) -> Vec<Scan> {
-        let Self { lanes, active, .. } = self;
-        active.retain(|lane| {
-            let state = lanes.get(lane).filter(|state| state.floor.is_some());
+        self.finishing.0.values_mut().for_each(|batches| *batches += 1);
+        self.active.retain(|lane| {
+            let state = self.lanes.get(lane).filter(|state| state.floor.is_some());
             state.is_some_and(|state| state.idle.values().any(|worker| state.may_have_for(*worker)))
         });
-        let mut waiting: Vec<_> = active.iter().filter_map(|lane| lanes.get_key_value(lane)).collect();
+        let mut waiting: Vec<_> =
+            self.active.iter().filter_map(|lane| self.lanes.get_key_value(lane)).collect();
         waiting.sort_unstable_by_key(|(_, state)| state.served);
-        let scan = |(lane, state): (&Lane, &LaneState)| {
-            let workers: Vec<u64> = state
-                .idle
-                .values()
-                .copied()
-                .filter(|worker| state.may_have_for(*worker))
-                .take(ROWS_MAX)
-                .collect();
-            let skipped =
-                || workers.iter().map(|worker| state.skipped.get(worker).copied().unwrap_or_default());
-            let from = skipped().map(|skipped| skipped.until).min().max(state.floor).unwrap_or(START);
-            Scan {
-                lane: *lane,
-                from,
-                spare: skipped().map(|skipped| skipped.rows).min().unwrap_or(0) + 4 * state.limited,
-                workers,
-            }
+        waiting.into_iter().take(LANES_MAX).map(|(lane, state)| self.next_scan(*lane, state)).collect()
+    }
+
+    fn next_scan(&self, lane: Lane, state: &LaneState) -> Scan {
+        let may_lead = |worker: &u64| {
+            state.is_turn_of_overdue
+                && self.finishing.is_overdue(*worker)
+                && state.delays(*worker)
+                && self.free(*worker) > 0
         };
-        waiting.into_iter().take(LANES_MAX).map(scan).collect()
+        // A shared scan starts at the worker that is furthest behind, so that worker would hold an overdue request back.
+        let lead = self.finishing().filter(may_lead).map(|worker| state.start_for(worker)).max();
+        let joins = |worker: &u64| {
+            state.may_have_for(*worker) && lead.is_none_or(|lead| state.start_for(*worker) >= lead)
+        };
+        let workers: Vec<u64> = state.idle.values().copied().filter(joins).take(ROWS_MAX).collect();
+        let skipped_rows = |worker| state.skipped.get(worker).map_or(0, |skipped| skipped.rows);
+        Scan {
+            lane,
+            from: workers.iter().map(|worker| state.start_for(*worker)).min().unwrap_or(START),
+            spare: workers.iter().map(skipped_rows).min().unwrap_or(0) + 4 * state.limited,
+            workers,
+        }
     }
 
     /// Records a scan's result. Free slots must already be updated.
@@ -271,18 +302,21 @@ impl ScanPlanner {
         self.count += 1;
         state.served = self.count;
         state.limited = found.limited;
-        if state.floor == Some(scan.from) {
+        state.is_turn_of_overdue = !state.is_turn_of_overdue;
+        let is_from_floor = state.floor == Some(scan.from);
+        if is_from_floor {
             state.floor = found.left.or((!found.is_end).then_some(found.last));
             if state.floor.is_none() {
                 state.emptied_at = found.last.0;
             }
-            if found.left.is_none() {
-                return;
-            }
         }
-        for worker in
-            scan.workers.iter().filter(|worker| self.workers.get(worker).is_some_and(|entry| entry.free > 0))
-        {
+        // If no row is left, the new floor holds the progress, but only until the next hint lowers that floor.
+        let has_skipped_rows = !is_from_floor || found.left.is_some();
+        let keeps_progress = |worker: &&u64| {
+            (has_skipped_rows || self.finishing.is_overdue(**worker))
+                && self.workers.get(worker).is_some_and(|entry| entry.free > 0)
+        };
+        for worker in scan.workers.iter().filter(keeps_progress) {
             let skipped = state.skipped.entry(*worker).or_default();
             // The scan may have reread, for other workers, rows that this worker had already skipped.
             if found.last >= skipped.until || found.is_end {
@@ -305,27 +339,42 @@ mod tests {
     use super::*;
 
     #[test]
-    fn polls_and_new_jobs_restart_a_slow_scan_unless_its_request_has_stopped_waiting() {
-        for is_finishing in [false, true] {
+    fn a_request_ends_although_polls_jobs_and_other_workers_keep_restarting_the_scan() {
+        // No row matches any worker. The longest lane has more rows than a request may skip.
+        for length in [0, 50, 4_000, 1_000_000] {
             let (mut planner, lane) = (ScanPlanner::default(), [1; 16]);
-            planner.register(0, vec![lane]);
-            if is_finishing {
-                planner.finish(0);
+            let (request, socket) = (0, 1);
+            planner.finish(request);
+            // A change to the agent's record can register a request again after its wait is over.
+            for worker in [request, socket] {
+                planner.register(worker, vec![lane]);
+                planner.set_free(worker, 1);
             }
-            // A change to the agent's record registers the request again.
-            planner.register(0, vec![lane]);
-            planner.set_free(0, 1);
-            // The lane has 50 rows for other workers. Each second has a poll, a scan of ten rows and an urgent job.
-            for second in 1..=5 {
-                planner.polled(lane, 0, second * 1_000);
+            let (mut batches, mut scans_for_socket, mut furthest) = (0, 0, 0);
+            while !planner.has_nothing_for(request) {
+                batches += 1;
+                assert!(batches < 100, "the request does not end on a lane of {length} rows");
                 let scan = planner.plan().pop().unwrap();
-                let last = (scan.from.0.max(0) + 10, START.1);
-                let found =
-                    Scanned { last, left: Some(scan.from), unfit: 10, limited: 0, is_end: last.0 == 50 };
-                planner.scanned(&scan, found);
+                let first = scan.from.0.max(0);
+                let last = length.min(first + i64::try_from(scan.rows(scan.workers.len())).unwrap());
+                let unfit = usize::try_from(last - first).unwrap();
+                let left = (unfit > 0).then_some(scan.from);
+                planner.scanned(
+                    &scan,
+                    Scanned { last: (last, START.1), left, unfit, limited: 0, is_end: last == length },
+                );
+                scans_for_socket += u64::from(scan.workers.contains(&socket));
+                furthest = furthest.max(last);
+
+                planner.polled(lane, 0, batches * SKIPPED_MS_MAX);
                 planner.hint(lane, 0);
+                planner.register(socket + batches, vec![lane]);
+                planner.set_free(socket + batches, 1);
+                planner.finish(socket + batches);
             }
-            assert_eq!(planner.has_nothing_for(0), is_finishing);
+            assert!(furthest >= length.min(4_000));
+            assert!(scans_for_socket >= batches / 2);
+            assert!(!planner.idle_workers(lane, 1).contains(&request));
         }
     }
 
