@@ -44,11 +44,10 @@ interface CancelButtonProps {
 function CancelButton({ client, turnId, cancel }: CancelButtonProps): ReactNode {
   const [hasTurnEnded, setHasTurnEnded] = useState(false);
   // The hook also reads the turn's descendants, so the button stops watching as soon as it can.
-  const { task: turn, error, isReconnecting } = useTask(client, hasTurnEnded ? null : turnId);
+  const { task: turn, error } = useTask(client, hasTurnEnded ? null : turnId);
+  if (!hasTurnEnded && turn && turn.status !== "pending" && turn.status !== "in_progress") setHasTurnEnded(true);
   // A job can outlive the record of its turn, so a turn that cannot be read does not hide the button.
-  const mayBeRunning = turn ? turn.status === "pending" || turn.status === "in_progress" : !error || isReconnecting;
-  if (!hasTurnEnded && !mayBeRunning) setHasTurnEnded(true);
-  if (!hasTurnEnded) return null;
+  if (!hasTurnEnded && (turn || !error)) return null;
   return (
     <button className="plain" onClick={() => void cancel().catch(report)}>
       Cancel
