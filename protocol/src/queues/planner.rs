@@ -1,5 +1,6 @@
 //! Plans a node's queue scans: which lanes may hold work, from which position, and for which idle workers.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use crate::tasks::position::{Place, START};
@@ -281,12 +282,16 @@ impl ScanPlanner {
                 && state.delays(*worker)
                 && self.free(*worker) > 0
         };
-        // A shared scan starts at the worker that is furthest behind, so that worker would hold an overdue request back.
-        let lead = self.finishing().filter(may_lead).map(|worker| state.start_for(worker)).max();
+        // A shared scan starts at the worker that is furthest behind, which would hold an overdue request back.
+        let leaders = self.finishing().filter(may_lead);
+        let leader =
+            leaders.max_by_key(|worker| (state.start_for(*worker), Reverse(self.workers[worker].idle_since)));
+        let lead = leader.map(|worker| state.start_for(worker));
         let joins = |worker: &u64| {
             state.may_have_for(*worker) && lead.is_none_or(|lead| state.start_for(*worker) >= lead)
         };
-        let workers: Vec<u64> = state.idle.values().copied().filter(joins).take(ROWS_MAX).collect();
+        let mut workers: Vec<u64> = state.idle.values().copied().filter(joins).take(ROWS_MAX).collect();
+        workers.extend(leader.filter(|leader| !workers.contains(leader)));
         let skipped_rows = |worker| state.skipped.get(worker).map_or(0, |skipped| skipped.rows);
         Scan {
             lane,
@@ -341,12 +346,12 @@ mod tests {
     #[test]
     fn a_request_ends_although_polls_jobs_and_other_workers_keep_restarting_the_scan() {
         // No row matches any worker. The longest lane has more rows than a request may skip.
-        for length in [0, 50, 4_000, 1_000_000] {
+        for (length, sockets) in [(0, 1), (50, 1), (50, 300), (4_000, 1), (1_000_000, 1)] {
             let (mut planner, lane) = (ScanPlanner::default(), [1; 16]);
             let (request, socket) = (0, 1);
             planner.finish(request);
             // A change to the agent's record can register a request again after its wait is over.
-            for worker in [request, socket] {
+            for worker in (socket..=sockets).chain([request]) {
                 planner.register(worker, vec![lane]);
                 planner.set_free(worker, 1);
             }
@@ -368,13 +373,13 @@ mod tests {
 
                 planner.polled(lane, 0, batches * SKIPPED_MS_MAX);
                 planner.hint(lane, 0);
-                planner.register(socket + batches, vec![lane]);
-                planner.set_free(socket + batches, 1);
-                planner.finish(socket + batches);
+                planner.register(sockets + batches, vec![lane]);
+                planner.set_free(sockets + batches, 1);
+                planner.finish(sockets + batches);
             }
             assert!(furthest >= length.min(4_000));
             assert!(scans_for_socket >= batches / 2);
-            assert!(!planner.idle_workers(lane, 1).contains(&request));
+            assert!(!planner.idle_workers(lane, usize::MAX).contains(&request));
         }
     }
 
