@@ -147,7 +147,9 @@ pub fn refused_call(refusal: &Refusal) -> Object {
 #[must_use]
 pub fn interrupted_call(task: TaskId) -> Object {
     text_result(
-        &format!("{INTERRUPTED}: the task is still running. Call this tool again with task_id \"{task}\"."),
+        &format!(
+            "{INTERRUPTED}: the task is still running. Call this tool again with task_id \"{task}\" and no text."
+        ),
         true,
         [],
     )

@@ -219,6 +219,13 @@ fn a_typed_inputs_fields_are_the_tools_arguments() {
 }
 
 #[test]
+fn a_typed_tool_never_requires_the_text_that_would_answer_a_question() {
+    let fields = json!({ "order": { "type": "integer" }, "text": { "type": "string" } });
+    let schema = json!({ "type": "object", "properties": fields, "required": ["text", "order"] });
+    assert_eq!(typed(&schema, json!({})).0["required"], json!(["order"]));
+}
+
+#[test]
 fn an_input_that_is_no_object_or_has_the_doors_names_is_one_argument() {
     let with = |name: &str| json!({ "type": "object", "properties": { name: { "type": "integer" } } });
     for schema in [with("task_id"), with("conversation"), with("text"), json!({ "type": "array" })] {
