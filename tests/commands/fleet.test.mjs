@@ -199,7 +199,7 @@ onNode("fleet commands", [], (world) => {
         "it can be claimed",
         async () => (await world.ok("POST", "/tasks/claim", worker, {}))[0],
       );
-      await server.emit(task, worker, content, { attempt });
+      for (const piece of [content.slice(0, 2), content.slice(2)]) await server.emit(task, worker, piece, { attempt });
       await world.ok(method, `/tasks/${task.id}/${end}`, worker, { attempt });
     }
     assert.deepEqual([await watch.code(), watch.stdout], [1, "wrong"]);
@@ -208,6 +208,11 @@ onNode("fleet commands", [], (world) => {
       [0, "before\nright", "right"],
     );
     assert.equal(await text(["task", "watch", task.id, ...watch.stderr.match(/--after \d+/)[0].split(" ")]), "right");
+    for (const resume of ["--after 1", "--after 2 >> answer"]) {
+      const resumed = await shell(t, `printf wrong > answer; muster task watch ${task.id} ${resume}`, { env: env() });
+      assert.equal(await resumed.code(), 1, resume);
+      assert.match(resumed.stderr, /started over.*--after 0/);
+    }
     assert.match((await muster(["task", "cancel", task.id], { env: env() })).stderr, /status: completed/);
   });
 

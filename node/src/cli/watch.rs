@@ -81,6 +81,9 @@ async fn follow(
 ) -> Result<(), RunError> {
     let path = format!("/api/v1/tasks/{task}/stream");
     let is_resumed = position.as_str() != "0";
+    // A restart as the first event of a new file or pipe replaces nothing. Any other one may replace earlier output.
+    let mut continues_output = is_resumed && printer.is_appending();
+    let mut has_restarted = false;
     let mut failures = 0;
     while failures < RECONNECTS_MAX {
         match client.events(&path, position).await {
@@ -108,6 +111,15 @@ async fn follow(
                                     .into(),
                             );
                         }
+                    }
+                    has_restarted |= event.name == STREAM_RESTART;
+                    continues_output |= is_resumed && !has_restarted && event.name == STREAM_CHUNK;
+                    if has_restarted && continues_output && !printer.shows_restarts() {
+                        return Err(
+                            "the task started over, and this command cannot take back the output of an \
+                             earlier command. Discard that output. Then watch again with --after 0"
+                                .into(),
+                        );
                     }
                     if event.name == STREAM_RESTART && !printer.start_over() {
                         // A pipe would get both attempts, with nothing to tell them apart.
@@ -206,10 +218,20 @@ impl Printer {
         output::write(&text)
     }
 
+    /// Whether standard output is a file that already had content.
+    fn is_appending(&self) -> bool {
+        self.file.as_ref().is_some_and(|(_, length)| *length > 0)
+    }
+
+    /// Whether a reader of the output can see where a new attempt begins.
+    fn shows_restarts(&self) -> bool {
+        self.json || self.is_terminal
+    }
+
     /// Takes back the output of earlier attempts. Returns false if it has gone into a pipe.
     pub fn start_over(&mut self) -> bool {
         self.held.clear();
-        if self.json || self.is_terminal || !self.has_written {
+        if self.shows_restarts() || !self.has_written {
             return true;
         }
         let Some((file, length)) = &mut self.file else { return false };
