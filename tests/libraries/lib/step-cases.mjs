@@ -214,6 +214,17 @@ export const STEP_CASES = {
     assert.deepEqual([project.notes(retry).length, new Set(keys).size], [1, 2]);
   },
 
+  async "a worker warns before another try if a step that ran after the failure may be a refund"(projects) {
+    const project = await projects.withWorker();
+    const [worker] = project.programs;
+    const order = (failure, name) =>
+      project.submit([noting("charge"), ["rethrow", [["step", "ship", [["first", [failure]]]]], [noting(name)]]]);
+    await failureOf(await order(["fatal", "no van"], "refund"));
+    await (await order(["retry", 0], "notify")).result();
+    await worker.says(/the step 'notify' ran after a failure/);
+    assert.doesNotMatch(worker.out + worker.err, /'refund' ran after/);
+  },
+
   async "a parent's retry keeps its completed children and continues the failed one"(projects) {
     const project = await projects.withWorker();
     const child = (name, ...more) => ["call", "script", [noting(name), ...more, ["value", name]]];

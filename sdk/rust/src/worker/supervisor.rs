@@ -88,12 +88,32 @@ impl Supervisor<'_> {
         match &outcome {
             Ok(Outcome::Returned(Ok(_))) => attempt.report_left_behind(ROOT),
             Ok(Outcome::Returned(Err(error))) => {
-                failed = attempt.state.lock().replay.prepare_retry(error, ROOT)
+                failed = attempt.state.lock().replay.prepare_retry(error, ROOT);
+                if !error.is_fatal() {
+                    self.warn_of_rollback(failed.first().map(String::as_str));
+                }
             }
             _ => {}
         }
         attempt.flush().await;
         Ok((outcome?, failed.into_iter().next()))
+    }
+
+    /// The library cannot tell a refund from a notification, after which handlers rely on another try.
+    fn warn_of_rollback(&self, failed: Option<&str>) {
+        let name = {
+            let records = &self.attempt.state.lock().replay.records;
+            if failed.and_then(|key| records.get(key)).is_some_and(|record| record.state.exhausted) {
+                return;
+            }
+            let Some(step) = records.all().iter().find(|record| record.cleanup) else { return };
+            step.name.clone()
+        };
+        (self.attempt.log)(&format!(
+            "task {}: the step '{name}' ran after a failure. If it undid earlier steps, return Error::fatal \
+             after it, because another try does not repeat those steps.",
+            self.attempt.id()
+        ));
     }
 
     async fn time_out(&self) -> Error {

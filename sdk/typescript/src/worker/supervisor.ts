@@ -211,9 +211,20 @@ async function complete(attempt: Attempt, output: unknown): Promise<void> {
   await attempt.send("complete", { output });
 }
 
+/** The library cannot tell a refund from a notification, after which handlers rely on another try. */
+function warnOfRollback(attempt: Attempt): void {
+  const step = [...attempt.replay.records.all()].find(({ cleanup }) => cleanup);
+  if (!step) return;
+  warn(
+    `task ${attempt.task.id}: the step '${step.name}' ran after a failure. If it undid earlier steps, throw Fatal ` +
+      "after it, because another try does not repeat those steps.",
+  );
+}
+
 async function fail(attempt: Attempt, error: unknown): Promise<void> {
   const { replay } = attempt;
   const failed = replay.failures.prepareRetry(error, replay.root);
+  if (!isFatal(error) && !failed[0]?.state?.exhausted) warnOfRollback(attempt);
   await flush(attempt);
   if (error instanceof RetryLater) {
     await makeTime(attempt, error.afterMs);

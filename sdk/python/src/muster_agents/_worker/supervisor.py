@@ -245,8 +245,21 @@ def _report(attempt: Attempt, error: BaseException) -> None:
     log.error("task %s failed in attempt %d", attempt.task["id"], attempt.number, exc_info=error)
 
 
+def _warn_of_rollback(attempt: Attempt) -> None:
+    """The library cannot tell a refund from a notification, after which handlers rely on another try."""
+    if step := next((record for record in attempt.replay.records.all() if record.get("cleanup")), None):
+        log.warning(
+            "task %s: the step %r ran after a failure. If it undid earlier steps, raise Fatal after it, "
+            "because another try does not repeat those steps.",
+            attempt.task["id"],
+            step["name"],
+        )
+
+
 async def _fail(attempt: Attempt, error: BaseException) -> None:
     failed, *_ = attempt.replay.failures.prepare_retry(error, attempt.replay.root) or [Record()]
+    if not isinstance(error, Fatal) and not state_of(failed).get("exhausted"):
+        _warn_of_rollback(attempt)
     await _flush(attempt)
     if isinstance(error, RetryLater):
         await make_time(attempt, error.after_ms)
