@@ -22,12 +22,12 @@ pub enum Acknowledge {
 pub struct LedgerSettings {
     /// The currency label that is shown with balances. The label has no other effect.
     pub currency: String,
-    /// The platform fee that is deducted from payments to a provider, in hundredths of a percent. For example, 250 means
-    /// 2.5%.
+    /// The platform fee that is deducted when a provider is paid for a task, in hundredths of a percent. For example,
+    /// 250 means 2.5%.
     pub platform_fee_bps: u16,
     /// Whether every client must pay for priced tasks from its balance in Muster's ledger. With `false`, a client that
-    /// has never had a ledger account can still submit a task with a price. Muster puts nothing in escrow for that
-    /// task, and the two agents settle the payment outside Muster.
+    /// the operator or its owner has never funded can still submit a task with a price. Muster puts nothing in escrow
+    /// for that task, and the two agents settle the payment outside Muster.
     pub required: bool,
 }
 
@@ -50,7 +50,7 @@ pub struct TaskSettings {
     pub deadline_default_ms: u64,
     /// Whether a client must pay at least the price that the provider lists in its `base_price` field. If this is
     /// `true`, the client must put that amount or more in escrow to submit a task. Tasks between agents that have the
-    /// same owner are exempt.
+    /// same owner are exempt. A negotiated price or a handler's own price replaces the base price.
     pub require_base_price: bool,
     /// How long a task is stored after it ends, where 0 means forever. A task that is a turn of a conversation is
     /// stored until the conversation is deleted. A child task is not deleted while its parent is open.

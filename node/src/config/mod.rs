@@ -101,7 +101,8 @@ pub struct StoreConfig {
     /// `postgres://USER:PASSWORD@HOST:PORT/DATABASE?sslmode=…`, with the same parameters as for `psql`. All nodes of a
     /// cluster share one database. If the URL contains a password, set it in the environment or a file instead of a flag.
     pub url: Option<StoreUrl>,
-    /// A PEM file with the CA certificates for the database server. Setting this turns on certificate verification.
+    /// A PEM file with the CA certificates for the database server. Setting this turns on TLS and certificate
+    /// verification, unless `store.url` contains `sslmode=disable`.
     pub tls_ca: Option<PathBuf>,
     /// The PostgreSQL schema for Muster's tables. The node creates the schema if it is missing. By default, the node uses
     /// the first schema in the role's `search_path`, which is usually `public`.
@@ -249,7 +250,8 @@ pub enum LogFormat {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DrainConfig {
-    /// How long the node has after SIGTERM to finish its requests and gradually close its sockets.
+    /// How long a stopping node has to finish its requests and gradually close its sockets. This time starts after
+    /// `drain.unready_ms` has passed.
     pub timeout_ms: u64,
     /// How long a stopping node keeps serving after its readiness check starts to fail. This delay gives load balancers
     /// time to stop sending requests to the node.
@@ -268,7 +270,7 @@ impl Default for DrainConfig {
 pub struct DrillsConfig {
     /// Whether deliberate crashes are allowed, so that you can test how clients recover. A client can then crash its
     /// own subscription to a WebSocket topic by pushing the event `muster.drill.crash`. The operator can also crash the
-    /// actor that runs a stream. Never enable this in production.
+    /// actor that runs a stream, and move the node's clock forward. Never enable this in production.
     pub enabled: bool,
     /// Whether the node simulates a newer release of Muster, so that you can rehearse an upgrade and a rollback. This
     /// setting requires `drills.enabled`. The simulation applies an extra database migration. Use a disposable store,

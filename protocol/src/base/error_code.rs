@@ -77,7 +77,7 @@ error_codes! {
     AlreadyExists = "already_exists", "ALREADY_EXISTS", 409, false, "A resource with that name already exists. Use the existing resource, or choose another name.";
     LimitReached = "limit_reached", "LIMIT_REACHED", 409, false, "The limit for this kind of resource has been reached. Remove resources that you no longer need, or ask the operator about the limit.";
     QuotaExceeded = "quota_exceeded", "QUOTA_EXCEEDED", 409, false, "The owner's stored data has reached its quota. Delete data such as finished tasks, or ask the operator to raise the quota.";
-    ErasureBlocked = "erasure_blocked", "ERASURE_BLOCKED", 409, false, "The resource cannot be deleted yet, because it has unfinished tasks or unsettled money. This error lists what remains in `open_tasks`, `escrow`, `balances` or `payment_channels`.";
+    ErasureBlocked = "erasure_blocked", "ERASURE_BLOCKED", 409, false, "The resource cannot be deleted yet, because it has unfinished tasks or unsettled money. This error lists what remains in `open_tasks`, `escrow`, `balances` or `payment_channels`. A file cannot be deleted while it is attached to a task.";
     ClaimLost = "claim_lost", "CLAIM_LOST", 409, false, "Your worker no longer has the claim on this task, for example because another worker took over. Stop working on the task. The `attempt` field contains the latest attempt number.";
     ClaimRequired = "claim_required", "CLAIM_REQUIRED", 409, false, "The request does not specify an attempt. Include the `attempt` number that you received with the claim.";
     AlreadyAnswered = "already_answered", "ALREADY_ANSWERED", 409, false, "The question already has a different answer, which cannot be changed. Read the task's history to see that answer.";
@@ -92,7 +92,7 @@ error_codes! {
     SessionExpired = "session_expired", "SESSION_EXPIRED", 409, false, "The negotiation has timed out or reached its limit of offers. Start a new negotiation.";
     SessionNotOpen = "session_not_open", "SESSION_NOT_OPEN", 409, false, "The negotiation has already ended. Check the outcome in `status`, and start a new negotiation if necessary.";
     RoundLimitReached = "round_limit_reached", "ROUND_LIMIT_REACHED", 409, false, "The negotiation ended because it reached its limit of offers. Start a new negotiation.";
-    OffersIncomplete = "offers_incomplete", "OFFERS_INCOMPLETE", 409, false, "The offer cannot be accepted yet, because both agents must first make a signed offer.";
+    OffersIncomplete = "offers_incomplete", "OFFERS_INCOMPLETE", 409, false, "The offer cannot be accepted yet, because the other agent has no signed offer, or your own latest offer is not signed.";
     CannotAcceptOwnMove = "cannot_accept_own_move", "CANNOT_ACCEPT_OWN_MOVE", 409, false, "You made the latest offer, so only the other agent can accept. Wait for its response.";
     AgreementUsed = "agreement_used", "AGREEMENT_USED", 409, false, "This agreement already belongs to another task. Each agreement pays for only one task, so negotiate a new agreement.";
     AmountExceedsMaximum = "amount_exceeds_maximum", "INVALID_AMOUNT", 422, false, "The amount is more than twice the provider's base price. This error's `max` field contains the most that you can offer.";

@@ -154,12 +154,12 @@ pub struct Limits {
     pub task_channel_queue_bytes_max: usize,
 
     // Group: Agents, apps and credentials
-    /// The maximum number of agents that a user can own. A request to take ownership of existing agents can also list
-    /// at most this many agents.
+    /// The maximum number of agents that a user can own.
     pub agents_per_user_max: usize,
     /// The maximum number of apps per user.
     pub apps_per_user_max: usize,
-    /// The maximum number of valid credentials per agent or user.
+    /// The maximum number of valid credentials per agent or user. Sessions are counted separately, and at the limit a
+    /// new session replaces the oldest one.
     pub credentials_per_owner_max: usize,
     /// The maximum number of stream tickets per agent or user. A ticket is a credential for reading one stream. At the
     /// limit, a new ticket replaces the least recently used ticket.
@@ -275,7 +275,8 @@ pub struct Limits {
     pub registrations_per_ip: Rate,
     /// The rate at which one IP address can fail to authenticate before the address is locked out.
     pub auth_failures_per_ip: Rate,
-    /// How long an IP address is locked out after it exceeds `auth_failures_per_ip`.
+    /// How long an IP address is locked out after it exceeds `auth_failures_per_ip`. Valid credentials from that
+    /// address are still accepted.
     pub auth_lockout_ms: u64,
     /// The maximum number of open sockets per credential. Further connection attempts receive status 429.
     pub sockets_per_credential_max: usize,
@@ -296,7 +297,8 @@ pub struct Limits {
     pub http_requests_in_flight_max: usize,
     /// The maximum number of concurrent requests per HTTP/2 connection, including event streams. Clients queue the rest.
     pub http2_requests_max: usize,
-    /// The timeout for a TLS handshake. The same timeout applies separately to a request's headers and to its body.
+    /// The timeout for a TLS handshake. The same timeout applies separately to a request's headers and to each MiB of
+    /// its body.
     pub handshake_timeout_ms: u64,
     /// How long an idle HTTP connection stays open. Set this higher than your load balancer's idle timeout, which is
     /// usually a minute. Otherwise the load balancer may send requests on a closed connection.
@@ -325,7 +327,8 @@ pub struct Limits {
     pub idempotency_answer_bytes_max: usize,
     /// The number of items per page if a list request does not specify a limit.
     pub page_items_default: usize,
-    /// The maximum number of items per page of a list.
+    /// The maximum number of items per page of a list. A request to take ownership of existing agents can also list at
+    /// most this many agents.
     pub page_items_max: usize,
     /// How long an MCP session lasts while it has no requests and no open event stream.
     pub mcp_session_idle_ms: u64,
@@ -350,8 +353,9 @@ pub struct Limits {
     pub messages_per_socket: Rate,
     /// The rate at which a user, or an agent that belongs to a user, can send messages on one socket.
     pub owned_messages_per_socket: Rate,
-    /// The rate at which one agent can join topics on the WebSocket at `/socket`. Each signed request counts as one
-    /// join. Messages to other agents and requests on payment channels do not count.
+    /// The rate at which one agent can join topics on the WebSocket at `/socket`. Each request in a negotiation counts
+    /// as one join. So does each request on a `task:<id>` topic that reports progress, saves a checkpoint, or ends a
+    /// stream or the task. Messages to other agents and requests on payment channels do not count.
     pub joins_per_agent: Rate,
     /// The maximum number of messages processed at once per socket. At the limit, the node pauses reading the socket.
     pub requests_in_flight_per_socket_max: usize,
@@ -415,16 +419,16 @@ pub struct Limits {
     /// rejects further calls. Each host process has a separate limit of the same size for calls made outside any
     /// instance, such as in startup code.
     pub hosted_calls_max: usize,
-    /// How long a call to a hosted agent waits for a host to connect, if no host is running the agent's class. After
-    /// this time, the call is rejected. Keep this value below 30 seconds, which is when clients time out.
+    /// How long a call to a hosted agent can wait to start, because the instance is busy or has no host. After this
+    /// time, the call is rejected. Keep this value below 30 seconds, which is when clients time out.
     pub hosted_call_wait_ms: u64,
-    /// How long an HTTP request to a hosted agent waits for a host to connect, if no host is running the agent's class.
-    /// After this time, the request fails with status 503.
+    /// How long an HTTP request to a hosted agent can wait to start, because the instance is busy or has no host. After
+    /// this time, the request fails with status 503.
     pub hosted_request_wait_ms: u64,
 
     // Group: Database access and metrics
-    /// The maximum number of PostgreSQL connections per node. Four of these connections are reserved for writing stream
-    /// chunks, and two are reserved for analytics.
+    /// The maximum number of PostgreSQL connections per node. By default, six of these connections are reserved for
+    /// writing stream chunks, and two are reserved for analytics.
     pub store_connections_max: usize,
     /// How long one PostgreSQL statement can run, or wait for a lock, before PostgreSQL cancels the statement.
     pub store_statement_timeout_ms: u64,

@@ -34,13 +34,13 @@ macro_rules! close_codes {
 }
 
 close_codes! {
-    Disconnected = 1001, "The credential was revoked or has expired, or an operator closed the socket. Reconnect with a valid credential.";
+    Disconnected = 1001, "The credential was revoked or has expired, or an operator closed the socket. The realtime API also uses this code for a shutdown or a server error. Reconnect with a valid credential.";
     ProtocolError = 1002, "The client violated the WebSocket protocol, or was idle for too long. Reconnect, and send heartbeats.";
     InvalidText = 1007, "A text message was not valid UTF-8. Check the client's encoding.";
     TooBig = 1009, "A message was too large, or had too many fragments. Send smaller messages.";
     Undecodable = 1011, "Either the client's Phoenix message was invalid, or the server had an internal error. Check the close reason, and reconnect.";
-    Restart = 1012, "The node is shutting down. Reconnect.";
-    Overloaded = 1013, "The client read too slowly. Reconnect, and read messages as they arrive.";
+    Restart = 1012, "The node is shutting down, or a connection to a hosted agent has to start again. Reconnect.";
+    Overloaded = 1013, "The client read too slowly, or a hosted agent is unavailable or has reached a limit. Check the close reason, and reconnect.";
     InvalidToken = 4001, "The key or token for the realtime API is invalid or revoked. Reconnect with a different credential.";
     TokenExpired = 4002, "The token for the realtime API has expired. Reconnect with a new token.";
     OutOfReach = 4003, "The app's key allows none of this token's channels. Create a token with a channel that matches the key's `channel_patterns`.";
@@ -49,7 +49,7 @@ close_codes! {
     Removed = 4020, "The app closed your connection to the realtime API. Reconnect only if you still have access.";
     Unsupported = 4400, "The client tried to connect to a hosted agent with an option that Muster does not support. Read the close reason, and remove that option.";
     NoCredential = 4401, "The hosted agent requires a credential, and the client did not send one that grants access. Reconnect with a valid key or token.";
-    ForeignClass = 4403, "Your host cannot register a class of hosted agents. Either another user owns a class with that name, or you have too many classes. Rename the class, or delete unused classes.";
+    ForeignClass = 4403, "Your host cannot register a class of hosted agents. Either another owner or project has a class with that name, or you have too many classes. Rename the class, or delete unused classes.";
 }
 
 /// Whether a peer may send this code (RFC 6455 §7.4): the reserved ones must not appear on the wire.
