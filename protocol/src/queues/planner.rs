@@ -280,7 +280,7 @@ impl ScanPlanner {
             state.is_turn_of_overdue
                 && self.finishing.is_overdue(*worker)
                 && state.delays(*worker)
-                && self.free(*worker) > 0
+                && self.workers.get(worker).is_some_and(|entry| entry.free > 0 && entry.lanes.contains(&lane))
         };
         // A shared scan starts at the worker that is furthest behind, which would hold an overdue request back.
         let leaders = self.finishing().filter(may_lead);
@@ -380,6 +380,28 @@ mod tests {
             assert!(furthest >= length.min(4_000));
             assert!(scans_for_socket >= batches / 2);
             assert!(!planner.idle_workers(lane, usize::MAX).contains(&request));
+        }
+    }
+
+    #[test]
+    fn an_overdue_request_is_never_served_from_another_workers_lane() {
+        let mut planner = ScanPlanner::default();
+        for worker in 0..2_u8 {
+            planner.register(worker.into(), vec![[worker; 16]]);
+            planner.set_free(worker.into(), 1);
+        }
+        planner.finish(0);
+        for _ in 0..2 * GRACE_BATCHES {
+            let scans = planner.plan();
+            assert_eq!(scans.len(), 2);
+            for scan in scans {
+                assert_eq!(scan.workers, [u64::from(scan.lane[0])]);
+                let last = (scan.from.0 + 1, START.1);
+                planner.scanned(
+                    &scan,
+                    Scanned { last, left: Some(scan.from), unfit: 1, limited: 0, is_end: false },
+                );
+            }
         }
     }
 
