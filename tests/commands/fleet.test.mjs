@@ -208,7 +208,7 @@ onNode("fleet commands", [], (world) => {
       [0, "before\nright", "right"],
     );
     assert.equal(await text(["task", "watch", task.id, ...watch.stderr.match(/--after \d+/)[0].split(" ")]), "right");
-    for (const resume of ["--after 1", "--after 2 >> answer"]) {
+    for (const resume of ["--after 1", "--after 2", "--after 2 >> answer"]) {
       const resumed = await shell(t, `printf wrong > answer; muster task watch ${task.id} ${resume}`, { env: env() });
       assert.equal(await resumed.code(), 1, resume);
       assert.match(resumed.stderr, /started over.*--after 0/);

@@ -81,9 +81,6 @@ async fn follow(
 ) -> Result<(), RunError> {
     let path = format!("/api/v1/tasks/{task}/stream");
     let is_resumed = position.as_str() != "0";
-    // A restart as the first event of a new file or pipe replaces nothing. Any other one may replace earlier output.
-    let mut continues_output = is_resumed && printer.is_appending();
-    let mut has_restarted = false;
     let mut failures = 0;
     while failures < RECONNECTS_MAX {
         match client.events(&path, position).await {
@@ -112,22 +109,14 @@ async fn follow(
                             );
                         }
                     }
-                    has_restarted |= event.name == STREAM_RESTART;
-                    continues_output |= is_resumed && !has_restarted && event.name == STREAM_CHUNK;
-                    if has_restarted && continues_output && !printer.shows_restarts() {
+                    // A pipe, or the output of an earlier command, would get both attempts with nothing between them.
+                    let joins_attempts = is_resumed && !printer.shows_restarts();
+                    if event.name == STREAM_RESTART && (!printer.start_over() || joins_attempts) {
                         return Err(
-                            "the task started over, and this command cannot take back the output of an \
-                             earlier command. Discard that output. Then watch again with --after 0"
+                            "the task started over. Discard the text printed so far. To get the new \
+                             output, run the command again with --after 0"
                                 .into(),
                         );
-                    }
-                    if event.name == STREAM_RESTART && !printer.start_over() {
-                        // A pipe would get both attempts, with nothing to tell them apart.
-                        return Err(format!(
-                            "the task started over. Discard the text printed so far. To get the new output, \
-                             run the command again with --after {position}"
-                        )
-                        .into());
                     }
                     if let Some(id) = event.id {
                         *position = id;
@@ -216,11 +205,6 @@ impl Printer {
             self.mid_line = !text.ends_with('\n');
         }
         output::write(&text)
-    }
-
-    /// Whether standard output is a file that already had content.
-    fn is_appending(&self) -> bool {
-        self.file.as_ref().is_some_and(|(_, length)| *length > 0)
     }
 
     /// Whether a reader of the output can see where a new attempt begins.
