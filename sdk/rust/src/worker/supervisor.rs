@@ -106,7 +106,7 @@ impl Supervisor<'_> {
             if failed.and_then(|key| records.get(key)).is_some_and(|record| record.state.exhausted) {
                 return;
             }
-            let Some(step) = records.all().iter().find(|record| record.cleanup) else { return };
+            let Some(step) = records.all().iter().rfind(|record| record.cleanup) else { return };
             step.name.clone()
         };
         (self.attempt.log)(&format!(

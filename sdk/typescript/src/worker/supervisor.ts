@@ -213,7 +213,7 @@ async function complete(attempt: Attempt, output: unknown): Promise<void> {
 
 /** The library cannot tell a refund from a notification, after which handlers rely on another try. */
 function warnOfRollback(attempt: Attempt): void {
-  const step = [...attempt.replay.records.all()].find(({ cleanup }) => cleanup);
+  const step = [...attempt.replay.records.all()].reverse().find(({ cleanup }) => cleanup);
   if (!step) return;
   warn(
     `task ${attempt.task.id}: the step '${step.name}' ran after a failure. If it undid earlier steps, throw Fatal ` +

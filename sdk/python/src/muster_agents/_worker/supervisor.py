@@ -247,12 +247,12 @@ def _report(attempt: Attempt, error: BaseException) -> None:
 
 def _warn_of_rollback(attempt: Attempt) -> None:
     """The library cannot tell a refund from a notification, after which handlers rely on another try."""
-    if step := next((record for record in attempt.replay.records.all() if record.get("cleanup")), None):
+    if steps := [record for record in attempt.replay.records.all() if record.get("cleanup")]:
         log.warning(
             "task %s: the step %r ran after a failure. If it undid earlier steps, raise Fatal after it, "
             "because another try does not repeat those steps.",
             attempt.task["id"],
-            step["name"],
+            steps[-1]["name"],
         )
 
 
