@@ -433,7 +433,7 @@ fn broadcast(topic: &str, events: Vec<(&str, Json)>, outlets: &mut Roster<Arc<Ou
 /// Returns whether the write was taken.
 fn close_if_full(outcome: Outcome, outlet: &Outlet) -> bool {
     if outcome == Outcome::Full {
-        outlet.sink().close(CloseCode::Overloaded, "the client is reading presence updates too slowly");
+        outlet.sink().close(CloseCode::Overloaded, "the client is reading too slowly");
     }
     outcome == Outcome::Taken
 }

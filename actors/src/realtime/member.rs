@@ -205,7 +205,7 @@ impl Member {
                 return Outcome::Full;
             }
         }
-        self.peer.close(CloseCode::Overloaded, "the client is reading presence updates too slowly");
+        self.peer.close(CloseCode::Overloaded, "the client is reading too slowly");
         Outcome::Gone
     }
 }

@@ -324,7 +324,7 @@ impl Peer {
             }
             Outcome::Full => self.close(
                 muster_protocol::wire::websocket::CloseCode::Overloaded,
-                "the client is reading presence updates too slowly",
+                "the client is reading too slowly",
             ),
             Outcome::Gone => {}
         }

@@ -287,10 +287,9 @@ impl Feed {
                 self.news.context.metrics.delivered.inc();
                 return true;
             }
-            Outcome::Full => self
-                .outlet
-                .sink()
-                .close(CloseCode::Overloaded, "the client is reading presence updates too slowly"),
+            Outcome::Full => {
+                self.outlet.sink().close(CloseCode::Overloaded, "the client is reading too slowly")
+            }
             Outcome::Gone => {}
         }
         false
