@@ -95,7 +95,13 @@ impl<S> Job<S> {
                 outcome = (self.run)(&state) => outcome,
                 () = drained(), if matches!(self.period, Period::Continuous) => return,
             };
-            failures.note(outcome);
+            match outcome {
+                // A stopping node closes its store without waiting for the runs that are under way.
+                Err(error) if !is_needed() => {
+                    tracing::debug!(job = self.name, %error, "background job was interrupted")
+                }
+                outcome => _ = failures.note(outcome),
+            }
         }
     }
 }
