@@ -42,8 +42,8 @@ export class Unavailable extends MusterError {
 }
 
 /**
- * Another worker took over the task and restarted its output. Discard the text received so far, and call `textStream()`
- * again.
+ * The task restarted its output, for example because its worker died or its handler threw an error. Discard the text
+ * received so far, and call `textStream()` again.
  */
 export class Restarted extends MusterError {
   override name = "Restarted";

@@ -217,7 +217,8 @@ export class Client {
 
   /**
    * Applies one action to all of this client's tasks that match the filter. You can retry the tasks, cancel them, or
-   * answer a question that they have asked. The call is safe to repeat.
+   * answer a question that they have asked. A retry includes cancelled tasks only if you pass `status: "cancelled"`.
+   * The call is safe to repeat.
    */
   bulk(action: "retry" | "cancel" | "answer", options: BulkOptions): Promise<BulkResult> {
     return bulk(this.#api, action, options);

@@ -31,8 +31,9 @@ interface CommonOptions {
   /** If you send the task to a specific agent, this option selects which of the agent's capabilities to run. */
   capability?: Maybe<string>;
   /**
-   * The task fails if it has not ended this many milliseconds after its creation. The default is 7 days plus
-   * `delay_ms`.
+   * The task fails if it has not ended this many milliseconds after its creation. Time spent waiting for an answer or
+   * for earlier turns does not count. The default is 7 days plus `delay_ms`. A long sleep extends the default deadline.
+   * A task that you send to a specific agent has no default deadline.
    */
   deadline_ms?: Maybe<number>;
   /** The delay before the task can start, in milliseconds. The maximum is 30 days. */
@@ -81,7 +82,10 @@ interface CommonOptions {
    * In the marketplace: the time that the client has to review the result before the provider is paid, in milliseconds.
    */
   review_ms?: Maybe<number>;
-  /** Key-value labels for filters and rules. Child tasks and retries inherit the tags. */
+  /**
+   * Key-value labels for filters and rules. Retries inherit the tags. Child tasks inherit them if the task's worker and
+   * client have the same owner.
+   */
   tags?: Maybe<Tags>;
   /**
    * The number of failed attempts after which the task fails. An attempt fails if the handler throws an error or the

@@ -119,8 +119,8 @@ export class TaskHandle<Output = Json> {
   }
 
   /**
-   * Yields the text of the answer as it arrives. Throws `Restarted` if another worker takes over the task and discards
-   * text that you already received.
+   * Yields the text of the answer as it arrives. Throws `Restarted` if a new attempt of the task discards text that you
+   * already received.
    */
   async *textStream(options: ReadOptions = {}): AsyncGenerator<string, void> {
     let textSeq = 0;

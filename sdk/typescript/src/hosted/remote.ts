@@ -45,8 +45,9 @@ export interface StubOptions {
    */
   props?: unknown;
   /**
-   * A call to an instance fails if no host starts the instance within 25 seconds. Set this option to retry the call in
-   * that case. By default, the call is not retried.
+   * A call to an instance fails if no host starts the instance within 25 seconds. Set this option to make
+   * `getAgentByName` try again in that case. By default, it tries once. The option has no effect on `Namespace.get`,
+   * `Namespace.getByName` or the methods of a `Stub`.
    */
   routingRetry?: RetryOptions | false;
   /**

@@ -28,8 +28,9 @@ export interface ScheduleOptions {
   /** The id of the schedule. An existing schedule with the same id is replaced. */
   id?: string;
   /**
-   * Prevents duplicate schedules. If true, the call reuses an existing schedule that has the same method, payload and
-   * timing. The default is true for cron expressions and intervals.
+   * Prevents duplicate schedules. If true, the call reuses an existing schedule that has the same type, method and
+   * payload. A repeating schedule must also have the same cron expression or interval. A one-time schedule is reused
+   * even if its time differs, and it keeps its original time. The default is true for cron expressions and intervals.
    */
   idempotent?: boolean;
   retry?: RetryOptions;

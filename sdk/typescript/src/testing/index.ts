@@ -63,7 +63,8 @@ export interface RunOptions extends SubmitOptions {
   /**
    * The events to send to the task, grouped by event name, as in `{ paid: [{ amount: 5 }] }`. Each list item is the
    * body of one event. In this example, each call to `task.receive("paid")` receives the next item, even in a child
-   * task. If no item is left, the handler's `task.receive` call times out.
+   * task. If no item is left, the handler's `task.receive` call times out. If that call has no `timeoutMs`, the test
+   * fails.
    */
   events?: Record<string, unknown[]>;
 }

@@ -50,7 +50,10 @@ export interface QuestionOptions<Answer> {
   timeoutMs?: number;
 }
 
-/** The type of a value after JSON serialization. For example, a `Date` becomes a string. */
+/**
+ * The type of a value after it has been recorded as a step's result. For example, a `Date` becomes a string, but a
+ * `Map` stays a `Map`.
+ */
 export type Stored<T> = 0 extends 1 & T
   ? T
   : T extends ArrayBufferView | ArrayBuffer
@@ -94,7 +97,7 @@ export interface WorkerTask<Input = Json> {
   user: string | null;
   /**
    * The custom values (`claims`) that your backend put in the end user's token. The end user cannot forge these values,
-   * so you can use them for authorization.
+   * so you can use them for authorization. If several agents submit tasks to your worker, also check `task.client`.
    */
   claims: Fields;
   /** The custom metadata that the client attached to the task. */
@@ -219,7 +222,7 @@ export interface WorkerTask<Input = Json> {
   };
   /**
    * Returns an idempotency key for the current step, which you can pass to a payment API, for example. The key is the
-   * same in every attempt and retry. Call this method inside a step.
+   * same in every attempt and retry, but it can change if you pass `from` to `retry`. Call this method inside a step.
    */
   idempotencyKey: () => Promise<string>;
   /**
