@@ -258,7 +258,7 @@ pub struct TextStream {
 impl TextStream {
     /// Returns the next piece of text.
     ///
-    /// The error code `restarted` means that another worker took over and restarted the output. In that case,
+    /// The error code `restarted` means that a new attempt of the task restarted the output. In that case,
     /// discard the text received so far and open a new stream.
     pub async fn next(&mut self) -> Result<Option<String>> {
         while let Some(part) = self.parts.next().await? {
@@ -269,7 +269,7 @@ impl TextStream {
             if part["type"] == "restart" && self.text_seq > number(&part["keep_seq"]) {
                 return Err(Error::coded(
                     "restarted",
-                    "another worker took over the task and restarted its output: discard the text \
+                    "a new attempt of the task restarted its output: discard the text \
                      received so far, and read the stream again",
                 ));
             }

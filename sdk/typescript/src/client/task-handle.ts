@@ -130,7 +130,7 @@ export class TaskHandle<Output = Json> {
         yield part.text ?? "";
       } else if (part.type === "restart" && textSeq > Number(part.keep_seq)) {
         throw new Restarted(
-          "another worker took over the task and restarted its output: discard the text received so far, and " +
+          "a new attempt of the task restarted its output: discard the text received so far, and " +
             "read the stream again",
           "restarted",
         );

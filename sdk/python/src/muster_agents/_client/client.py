@@ -123,7 +123,7 @@ class AsyncTaskHandle(Generic[Output]):
                     yield part["text"]
                 elif part["type"] == "restart" and text_seq > part["keep_seq"]:
                     raise Restarted(
-                        "another worker took over the task and restarted its output: discard the text "
+                        "a new attempt of the task restarted its output: discard the text "
                         "received so far, and read the stream again",
                         "restarted",
                     )
