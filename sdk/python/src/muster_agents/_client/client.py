@@ -113,7 +113,7 @@ class AsyncTaskHandle(Generic[Output]):
     async def text_stream(self) -> AsyncGenerator[str, None]:
         """Yields the text of the answer as it arrives.
 
-        Raises `Restarted` if another worker takes over the task and discards text that you already received.
+        Raises `Restarted` if a new attempt discards text that you already received, for example after a failed try.
         """
         text_seq = 0
         async with aclosing(self.parts()) as parts:
@@ -478,6 +478,9 @@ class AsyncClient(MarketplaceClient):
 
         It is safe to call `bulk` again with the same arguments.
 
+        The "retry" action skips child tasks and tasks that already have a retry. It includes cancelled tasks only if
+        you pass `status="cancelled"`.
+
         For the "answer" action, `question` is the id of the question and `value` is the answer. Set `dry_run` to
         count the matching tasks without changing them. `on_progress` is called after every 100 tasks.
         """
@@ -529,7 +532,8 @@ class AsyncClient(MarketplaceClient):
     ) -> Object:
         """Creates or replaces a schedule, and returns the schedule with its upcoming run times (`next_times`).
 
-        If you replace a schedule and keep the same timing options, the time of the next run stays the same.
+        If you replace a schedule and keep the same timing options, the time of the next run stays the same. The
+        exception is `after`, whose delay starts again.
 
         If you pass `conversation`, each run adds a turn to that conversation. The input becomes the turn's message.
         The end user sees the answer, but not the message.

@@ -57,7 +57,10 @@ class Step:
     The default `backoff` is one second. The delay doubles each time the step fails again, up to ten minutes.
     """
     timeout: Duration | None = None
-    """The time limit for each try of the step. A try that takes longer is cancelled and fails with `TimedOut`."""
+    """The time limit for each try of the step. A try that takes longer is cancelled and fails with `TimedOut`.
+
+    Python cannot interrupt a thread, so a synchronous step function keeps running after its timeout.
+    """
 
     def __post_init__(self) -> None:
         if isinstance(self.backoff, str):

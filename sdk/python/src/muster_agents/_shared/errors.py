@@ -54,7 +54,7 @@ class TaskFailed(MusterError):
 
 
 class Restarted(MusterError):
-    """Another worker took over the task and restarted its output.
+    """A new attempt restarted the task's output, for example after a failed try or a worker crash.
 
     Discard the text received so far, and call `text_stream()` again.
     """

@@ -17,7 +17,7 @@ class AgentSummary(TypedDict):
     base_price: str
     """The advertised price of the agent.
 
-    The agent's owner can set this price. The default is the highest `price` option of any of the agent's handlers.
+    This is the price that the agent's owner set, or the highest `price` of the agent's handlers if that is higher.
     """
     reputation: float
     online: bool

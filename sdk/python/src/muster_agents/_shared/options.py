@@ -32,13 +32,19 @@ class _Common(TypedDict, total=False):
     Use `owner` (the default) for your own agents, `anybody` for all agents, or a team id.
     """
     budget: Amounts | None
-    """The maximum usage of the task, as in `{"cost": "0.50"}`. The task and all its descendants share this budget."""
+    """The maximum usage of the task, as in `{"cost": "0.50"}`. The task shares this budget with its descendants.
+
+    If a child has its own `budget`, that budget replaces the inherited one. Only a limit on `@paid` is never replaced.
+    """
     capability: str | None
     """If you send the task to a specific agent, this option selects which of the agent's capabilities to run."""
     deadline_ms: int | None
     """The task fails if it has not ended this many milliseconds after its creation.
 
-    The default deadline is 7 days plus `delay_ms`.
+    Time that the task spends waiting for an answer or for earlier turns does not count.
+
+    The default deadline is 7 days plus `delay_ms`, and a long sleep extends it. A task that you send to a specific
+    agent has no default deadline, unless the server sets `tasks.deadline_default_ms`.
     """
     delay_ms: int | None
     """The delay before the task can start, in milliseconds. The maximum is 30 days."""

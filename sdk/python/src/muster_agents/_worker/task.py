@@ -94,8 +94,9 @@ class Task(TaskFields):
         turns.
 
         By default, the history includes up to 20 MiB of file content, starting with the newest file. A file that does
-        not fit within that limit is replaced with a short text note. With `files="reference"`, no content is loaded.
-        With `files="url"`, images, PDFs and audio files are included as signed URLs.
+        not fit within that limit stays a reference, which methods such as `History.openai` turn into a text note. With
+        `files="reference"`, no content is loaded. With `files="url"`, images, PDFs, audio and video are included as
+        signed URLs.
         """
         attachments = Attachments(transfers_of(self._attempt), files)
         turns = await read_turns(self._attempt, attachments, after=after, last=last)
@@ -136,7 +137,7 @@ class Task(TaskFields):
         return await transfers_of(self._attempt).url(file, expires_in)
 
     async def state(self, name: str = "") -> Any:
-        """Returns the value that was last saved with `keep` in this conversation.
+        """Returns the value that an earlier turn of this conversation last saved with `keep`.
 
         A value that was saved by a failed or cancelled turn is ignored.
 
@@ -182,7 +183,9 @@ class Task(TaskFields):
     async def idempotency_key(self) -> str:
         """Returns an idempotency key for the current step, which you can pass to a payment API, for example.
 
-        Call `idempotency_key` inside a step. The step gets the same key in every attempt and retry.
+        Call `idempotency_key` inside a step. The step gets the same key in every attempt and in an ordinary retry. If a
+        retry uses `from_step` to repeat a completed step, that step gets a new key. With `from_step="start"`, all steps
+        get new keys.
         """
         return await idempotency_key(self._attempt)
 

@@ -194,7 +194,8 @@ class Worker:
 
         Set `sticky` if the handler relies on local data, such as files. A parked task then resumes on the same worker,
         and a conversation's next turn also goes to that worker. If that worker is busy, the task waits up to 30 seconds
-        for it. After that time, any worker can claim the task. To change the waiting time, set `sticky` to a duration.
+        for it. After that time, or if that worker is not connected, any worker can claim the task. To change the
+        waiting time, set `sticky` to a duration.
 
         For the `sticky` option, workers with the same `name` count as one worker. If a worker with a different name
         takes over, `task.moved` is true.

@@ -62,8 +62,9 @@ async def run(
 
     With `stream=False`, `run` writes the model's text to the task's stream only after the graph has finished.
 
-    By default, each request from LangChain's `HumanInTheLoopMiddleware` becomes a yes-or-no approval. With
-    `approvals=False`, `run` calls `task.ask` instead, and passes the JSON answer to the middleware unchanged.
+    By default, each request from LangChain's `HumanInTheLoopMiddleware` becomes a yes-or-no approval if it allows both
+    decisions. With `approvals=False`, `run` calls `task.ask` instead, and passes the JSON answer to the middleware
+    unchanged.
 
     `cost` is a function that returns the cost of a model request. Other `options`, such as `context`, are passed to
     `astream`.

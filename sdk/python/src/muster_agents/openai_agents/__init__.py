@@ -65,7 +65,8 @@ async def run(
     If you omit `context`, the Muster task is passed as `context`.
 
     Muster saves the OpenAI agent's memory, such as its messages and tool calls, for the next turn. If several AI agents
-    share a conversation, give each a separate memory by passing a name, such as `memory="sales"`.
+    share a conversation, give each a separate memory by passing a name, such as `memory="sales"`. If you pass `input`,
+    Muster saves the memory only if you also pass such a name.
 
     One OpenAI agent can hand the conversation to another. By default, the next turn then starts with the agent that
     answered last. Pass `use_last_agent=False` to start every turn with the agent that you passed to `run`.

@@ -78,7 +78,8 @@ async def run(
     passed to `agent.run`. If you omit `deps`, the Muster task is passed as `deps`.
 
     Muster saves the Pydantic AI agent's messages as its memory for the next turn. If several AI agents share a
-    conversation, give each a separate memory by passing a name, such as `memory="sales"`.
+    conversation, give each a separate memory by passing a name, such as `memory="sales"`. If you pass `prompt` or
+    `message_history`, Muster saves no memory.
 
     `approver` specifies who can approve tool calls. The default is `"client"`. If a tool of another agent calls `run`,
     the default is that agent's approver.

@@ -68,7 +68,7 @@ class RunOptions(SubmitOptions, total=False):
     """Maps each event name to a list of event bodies.
 
     Whenever the task or a child task waits for an event, the test server sends the next body listed under that event's
-    name. If no body is left, the handler's `task.receive` call times out.
+    name. If no body is left, the handler's `task.receive` call times out. If nothing can end the wait, the test fails.
     """
 
 
@@ -231,7 +231,7 @@ class TestServer:
 
         `events` maps each event name to a list of event bodies. Whenever the task or a child task waits for an event,
         the test server sends the next body listed under that event's name. If no body is left, the handler's
-        `task.receive` call times out.
+        `task.receive` call times out. If nothing can end the wait, the test fails.
         """
         events = {name: _bodies(name, bodies) for name, bodies in options.pop("events", {}).items()}
         return self._finish(
