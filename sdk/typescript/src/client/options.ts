@@ -42,7 +42,7 @@ interface CommonOptions {
   external_client?: Maybe<string>;
   /**
    * An idempotency key. If you submit the same key again, Muster returns the existing task instead of creating a new
-   * task.
+   * task. This option has no effect on `task.call`, `task.map` and `task.start`, which generate their own keys.
    */
   key?: Maybe<string>;
   /**

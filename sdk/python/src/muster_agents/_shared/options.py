@@ -58,7 +58,8 @@ class _Common(TypedDict, total=False):
     key: str | None
     """An idempotency key.
 
-    If you submit the same key again, Muster returns the existing task instead of creating a new task.
+    If you submit the same key again, Muster returns the existing task instead of creating a new task. This option has
+    no effect on `task.call`, `task.map` and `task.start`, which generate their own keys.
     """
     lease_ms: int | None
     """The inactivity timeout for workers that use the REST API, in milliseconds.
