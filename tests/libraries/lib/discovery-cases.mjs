@@ -102,4 +102,11 @@ export const DISCOVERY_CASES = {
     staying.channel.socket.disconnect();
     await reports(`offline ${staying.id}`);
   },
+
+  async "a call to another agent warns that its key has no effect"(market) {
+    const [caller, callee] = await Promise.all([market.serving(PLAN), market.serving({ task: "echo" })]);
+    const call = ["call", callee.id, doing(["value", 1]), { capability: "echo", key: "order-1" }];
+    assert.deepEqual(await caller.run(call), [1]);
+    await caller.process.says(/`key` option has no effect/);
+  },
 };

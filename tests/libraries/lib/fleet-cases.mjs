@@ -29,7 +29,7 @@
 //   ["receive", name]               The body of task.receive.
 //   ["discover", capability, FILTERS]     task.discover, as a list of `{id, capability}`.
 //   ["negotiate", TARGET, {offer, limit?, capability?}]   `{agreement_id, provider_agent_id, capability, amount}`.
-//   ["call", TARGET, input, {capability?, price?, up_to?, agreement_id?, stream?}?]   The result of task.call.
+//   ["call", TARGET, input, {capability?, price?, up_to?, agreement_id?, stream?, key?}?]   The result of task.call.
 //   ["map", id, input, capability]  The result of task.map with that one input.
 //   ["send", TARGET, type, payload] The message's id.
 //   ["publish", channel, data]      task.publish.

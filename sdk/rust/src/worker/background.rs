@@ -5,6 +5,7 @@ use http::Method;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::call::warn_of_own_key;
 use super::started::{ID_SUFFIX, ensure_child};
 use super::steps::Step;
 use super::task::Task;
@@ -171,6 +172,7 @@ impl Start {
 
     async fn run(self) -> Result<String> {
         let Self { task, target, id, submission } = self;
+        warn_of_own_key(&task.0, &submission);
         let input = submission.input.clone()?;
         let request = submission.unstreamed()?.into_request()?;
         let id = id.unwrap_or_else(|| digest(input));

@@ -123,6 +123,7 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
     let id = match operation.read(|record| record.child.clone()).flatten() {
         Some(id) if *earlier == Some(Status::Waiting) => id,
         _ => {
+            warn_of_own_key(attempt, &submission);
             let mut task = child_request(submission)?;
             resolve_provider(&attempt.api, &mut task).await?;
             attempt.change(|state| {
@@ -229,6 +230,13 @@ pub(super) fn check_input(record: &Record, asked: &str, name: &str) -> Result {
 
 pub(super) fn child_request(submission: Submission) -> Result<Value> {
     checked_depth("a child's input and options", submission.into_request()?)
+}
+
+/// A replay finds a child by the key that the library generates, which therefore replaces the caller's key.
+pub(super) fn warn_of_own_key(attempt: &Attempt, submission: &Submission) {
+    if submission.has_own_key() {
+        (attempt.log)("The `key` option has no effect on a child task, so it does not prevent duplicates.");
+    }
 }
 
 /// The key makes a lost answer harmless. A call that was withdrawn needs another.

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use super::attempt::Attempt;
-use super::call::{End, check_input, child_request, is_over, outcome_of, request_of, task_part};
+use super::call::{
+    End, check_input, child_request, is_over, outcome_of, request_of, task_part, warn_of_own_key,
+};
 use super::children::Creation;
 use super::operation::{Listener, Operation};
 use super::outcomes::Outcomes;
@@ -108,6 +110,9 @@ impl Map {
                 let submission = Submission::new(attempt.api.clone(), input).to(target);
                 let submission =
                     self.fields.iter().fold(submission, |all, (name, value)| all.field(name, value.clone()));
+                if index == 0 {
+                    warn_of_own_key(attempt, &submission);
+                }
                 mapping.progress.unbegun.push_back((index, child_request(submission.unstreamed()?)?));
             }
         }

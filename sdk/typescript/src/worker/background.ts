@@ -11,7 +11,7 @@ import { addressed, type Target, withProviderId } from "../client/targets.js";
 import { resolve, type TaskType } from "../client/task-type.js";
 import type { Fields } from "../client/values.js";
 import type { Attempt } from "./attempt.js";
-import { type CallOptions, variantOf } from "./calls.js";
+import { type CallOptions, variantOf, warnOfOwnKey } from "./calls.js";
 import { digest } from "./digests.js";
 import { checkedJson } from "./encoding.js";
 import { Fatal, throwFatalIfPermanent } from "./errors.js";
@@ -46,6 +46,7 @@ export async function start(
 ): Promise<string> {
   if (stream) throw new Fatal(ONLY_CALLS_STREAM);
   const { target, type, options, recordedAs } = addressed(callee, rest);
+  warnOfOwnKey(rest);
   const input = checkedJson("a child's input", given);
   const task = taskRequest(target, input, options, Boolean(type));
 

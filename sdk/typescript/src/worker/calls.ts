@@ -8,7 +8,7 @@ import { ONLY_CALLS_STREAM, taskRequest } from "../client/submission.js";
 import { addressed, isId, type Target } from "../client/targets.js";
 import { decodeOutput, type TaskType, TypeMismatch } from "../client/task-type.js";
 import { asText, type Fields, type Json, type Part, type TaskView, textOf } from "../client/values.js";
-import type { Attempt } from "./attempt.js";
+import { type Attempt, warn } from "./attempt.js";
 import { type Creation, hasEnded } from "./children.js";
 import { digest } from "./digests.js";
 import { checkedJson, decodeResult, encodeResult } from "./encoding.js";
@@ -78,6 +78,11 @@ function checkInput(record: StepRecord | undefined, asked: string, name: string)
       `the call '${name}' differs from the call that an earlier attempt made with the same id. A replay must ` +
         "use the same target and input. Compute any changing value, such as a timestamp, in a step",
     );
+}
+
+/** A replay finds a child by the key that the library generates, which therefore replaces the caller's key. */
+export function warnOfOwnKey({ key }: Pick<TaskOptions, "key">): void {
+  if (key) warn("The `key` option has no effect on a child task, so it does not prevent duplicates.");
 }
 
 /** The key makes a lost answer harmless. A call that was withdrawn needs another. */
@@ -168,6 +173,7 @@ export function call(
         "remove `stream` from task.call()",
     );
   const { target, type, options, recordedAs } = addressed(callee, rest);
+  warnOfOwnKey(rest);
   const input = checkedJson("a call's input", given);
   const identity = identityOf(input, options.files);
   const name = asText(id || `${recordedAs}:${digest(identity)}`);
@@ -419,6 +425,7 @@ export async function* map(
 ): AsyncGenerator<MapResult, void> {
   if (stream) throw new Fatal(ONLY_CALLS_STREAM);
   const { target, type, options, recordedAs } = addressed(callee, rest);
+  warnOfOwnKey(rest);
   if (typeof limit !== "number" || !(limit >= 1))
     throw new Fatal("the `limit` of task.map() must be a number that is 1 or more");
   const inputs = [...given];

@@ -20,6 +20,7 @@ from .._shared.file_values import identity_of
 from .._shared.marketplace import Target
 from .._shared.values import Object, digest
 from .._typed.task_type import Typed, encode_input
+from .calls import warn_of_own_key
 from .meters import exempt_from_budget
 from .started import ID_SUFFIX, ensure_child, recorded_child
 from .steps import Step, StepRun, idempotency_key
@@ -67,6 +68,7 @@ def _lacks_conversation(error: MusterError) -> bool:
 async def start(
     attempt: Attempt, target: "Target | Typed", given: Any, id: str | None, options: Mapping[str, Any]
 ) -> str:
+    warn_of_own_key(options)
     callee = callee_of(target, options)
     task_type = callee.task_type
     input = encode_input(task_type, given) if task_type else checked_json("a child's input", given)

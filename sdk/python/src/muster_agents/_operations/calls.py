@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Generic
 
-from .._attempt.attempt import Attempt
+from .._attempt.attempt import Attempt, log
 from .._attempt.children import Creation, has_ended
 from .._messages.history import text_of
 from .._replay.records import Record, RecordChanges, RecordState, state_of
@@ -77,6 +77,12 @@ def _check_child(child: Child, task: TaskRequest) -> None:
             f"the calls to {task['provider_agent_id']} started in a different order than in an earlier "
             "attempt. Give each call an id, so that a replay can find the call's recorded result"
         )
+
+
+def warn_of_own_key(options: Mapping[str, Any]) -> None:
+    """A replay finds a child by the key that the library generates, which therefore replaces the caller's key."""
+    if options.get("key") is not None:
+        log.warning("The `key` option has no effect on a child task, so it does not prevent duplicates.")
 
 
 def _request_of(task: TaskRequest, key: str, record: Record) -> ChildRequest:
@@ -158,6 +164,7 @@ def _form_of(task_type: TaskType | None, input: Any) -> Any:
 async def call(
     attempt: Attempt, target: "Target | Typed", given: Any, id: str | None, options: Mapping[str, Any]
 ) -> Any:
+    warn_of_own_key(options)
     callee = callee_of(target, options, may_stream=True)
     task_type = callee.task_type
     input = _form_of(task_type, given)
@@ -390,6 +397,7 @@ async def map_calls(
     if not isinstance(limit, int) or limit < 1:
         raise Fatal("the `limit` of task.map() must be an integer that is 1 or more")
     inputs = list(given)
+    warn_of_own_key(options)
     callee = callee_of(target, options)
     task_type = callee.task_type
     task_of = functools.partial(task_request, callee.name, given=callee.options, is_typed=bool(task_type))
