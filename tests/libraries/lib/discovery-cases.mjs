@@ -103,10 +103,11 @@ export const DISCOVERY_CASES = {
     await reports(`offline ${staying.id}`);
   },
 
-  async "a call to another agent warns that its key has no effect"(market) {
+  async "a call to another agent warns once that its key has no effect"(market) {
     const [caller, callee] = await Promise.all([market.serving(PLAN), market.serving({ task: "echo" })]);
     const call = ["call", callee.id, doing(["value", 1]), { capability: "echo", key: "order-1" }];
-    assert.deepEqual(await caller.run(call), [1]);
-    await caller.process.says(/`key` option has no effect/);
+    assert.deepEqual(await caller.run(call, call), [1, 1]);
+    const { out, err } = await caller.process.says(/`key` option has no effect/);
+    assert.equal((out + err).match(/`key` option has no effect/g).length, 1);
   },
 };

@@ -1,7 +1,7 @@
 //! Runs one child.
 
 use std::marker::PhantomData;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
@@ -234,8 +234,13 @@ pub(super) fn child_request(submission: Submission) -> Result<Value> {
 
 /// A replay finds a child by the key that the library generates, which therefore replaces the caller's key.
 pub(super) fn warn_of_own_key(attempt: &Attempt, submission: &Submission) {
+    static WARNING: Once = Once::new();
     if submission.has_own_key() {
-        (attempt.log)("The `key` option has no effect on a child task, so it does not prevent duplicates.");
+        WARNING.call_once(|| {
+            (attempt.log)(
+                "The `key` option has no effect on a child task, so it does not prevent duplicates.",
+            )
+        });
     }
 }
 

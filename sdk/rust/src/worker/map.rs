@@ -110,9 +110,7 @@ impl Map {
                 let submission = Submission::new(attempt.api.clone(), input).to(target);
                 let submission =
                     self.fields.iter().fold(submission, |all, (name, value)| all.field(name, value.clone()));
-                if index == 0 {
-                    warn_of_own_key(attempt, &submission);
-                }
+                warn_of_own_key(attempt, &submission);
                 mapping.progress.unbegun.push_back((index, child_request(submission.unstreamed()?)?));
             }
         }

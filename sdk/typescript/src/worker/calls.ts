@@ -80,9 +80,13 @@ function checkInput(record: StepRecord | undefined, asked: string, name: string)
     );
 }
 
+let hasWarnedOfKey = false;
+
 /** A replay finds a child by the key that the library generates, which therefore replaces the caller's key. */
 export function warnOfOwnKey({ key }: Pick<TaskOptions, "key">): void {
-  if (key) warn("The `key` option has no effect on a child task, so it does not prevent duplicates.");
+  if (!key || hasWarnedOfKey) return;
+  hasWarnedOfKey = true;
+  warn("The `key` option has no effect on a child task, so it does not prevent duplicates.");
 }
 
 /** The key makes a lost answer harmless. A call that was withdrawn needs another. */

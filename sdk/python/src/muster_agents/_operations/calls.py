@@ -79,10 +79,15 @@ def _check_child(child: Child, task: TaskRequest) -> None:
         )
 
 
+@functools.cache
+def _warn_once(message: str) -> None:
+    log.warning(message)
+
+
 def warn_of_own_key(options: Mapping[str, Any]) -> None:
     """A replay finds a child by the key that the library generates, which therefore replaces the caller's key."""
     if options.get("key") is not None:
-        log.warning("The `key` option has no effect on a child task, so it does not prevent duplicates.")
+        _warn_once("The `key` option has no effect on a child task, so it does not prevent duplicates.")
 
 
 def _request_of(task: TaskRequest, key: str, record: Record) -> ChildRequest:
