@@ -1,7 +1,7 @@
 // Counts the tokens of a model's request, and their cost.
 
 import type { Amount } from "../client/options.js";
-import { warn } from "../worker/attempt.js";
+import { warnOnce } from "../worker/attempt.js";
 import { Fatal } from "../worker/errors.js";
 import { use } from "../worker/meters.js";
 import type { Run } from "./run.js";
@@ -10,12 +10,10 @@ import type { BilledUsage, StatedUsage } from "./stated-usage.js";
 /** A function that receives the model name and the token usage, and returns the cost of the request. */
 export type Cost = (model: string, usage: BilledUsage) => Amount | null | undefined;
 
-const warnedModels = new Set<string>();
-
 /** Within the request's step, also after a response that was stopped or broke off. */
 export async function reportUsage(run: Run, model: string, stated: StatedUsage): Promise<void> {
   const usage = stated.billed();
-  if (!usage.inputTokens && !usage.outputTokens) return stated.isFinal ? warnOnce(model) : undefined;
+  if (!usage.inputTokens && !usage.outputTokens) return stated.isFinal ? warnOfNoUsage(model) : undefined;
   const counts = {
     input_tokens: usage.inputTokens,
     output_tokens: usage.outputTokens,
@@ -45,8 +43,6 @@ function checked(amount: Amount | null | undefined): Amount | undefined {
   return amount;
 }
 
-function warnOnce(model: string): void {
-  if (!warnedModels.has(model))
-    warn(`the model "${model}" reported no usage, so its tokens and cost do not count towards any budget`);
-  warnedModels.add(model);
+function warnOfNoUsage(model: string): void {
+  warnOnce(`the model "${model}" reported no usage, so its tokens and cost do not count towards any budget`);
 }

@@ -48,6 +48,14 @@ export function logToTask(level: string, message: () => string): void {
 /** For the library's own lines. */
 export const warn = (text: string): void => currentPlace.exit(() => console.warn(text));
 
+const warned = new Set<string>();
+
+/** Logs a warning unless this process has already logged the same text. */
+export function warnOnce(text: string): void {
+  if (!warned.has(text)) warn(text);
+  warned.add(text);
+}
+
 export class Attempt {
   readonly task: TaskView;
   readonly claim: { task_id: string; attempt: number | undefined };

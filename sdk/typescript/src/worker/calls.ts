@@ -8,7 +8,7 @@ import { ONLY_CALLS_STREAM, taskRequest } from "../client/submission.js";
 import { addressed, isId, type Target } from "../client/targets.js";
 import { decodeOutput, type TaskType, TypeMismatch } from "../client/task-type.js";
 import { asText, type Fields, type Json, type Part, type TaskView, textOf } from "../client/values.js";
-import { type Attempt, warn } from "./attempt.js";
+import { type Attempt, warnOnce } from "./attempt.js";
 import { type Creation, hasEnded } from "./children.js";
 import { digest } from "./digests.js";
 import { checkedJson, decodeResult, encodeResult } from "./encoding.js";
@@ -80,13 +80,9 @@ function checkInput(record: StepRecord | undefined, asked: string, name: string)
     );
 }
 
-let hasWarnedOfKey = false;
-
 /** A replay finds a child by the key that the library generates, which therefore replaces the caller's key. */
 export function warnOfOwnKey({ key }: Pick<TaskOptions, "key">): void {
-  if (!key || hasWarnedOfKey) return;
-  hasWarnedOfKey = true;
-  warn("The `key` option has no effect on a child task, so it does not prevent duplicates.");
+  if (key) warnOnce("The `key` option has no effect on a child task, so it does not prevent duplicates.");
 }
 
 /** The key makes a lost answer harmless. A call that was withdrawn needs another. */
