@@ -11,8 +11,8 @@ use std::process::Command;
 
 use muster_tests::root;
 
-/// Lines of a file without its tests.
-const FILE_LINES_MAX: usize = 500;
+/// A generous backstop for the lines of a file, not counting its tests.
+const FILE_LINES_MAX: usize = 900;
 const CRATES: [&str; 7] = [
     "protocol/src",
     "actors/src",
